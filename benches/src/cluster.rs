@@ -12,7 +12,7 @@ use crate::kafka::{self, Kafka};
 use crate::meridian::{self, UnaryPublisher, StreamingPublisher, SdkPublisher, MeridianCluster};
 use crate::plan::{Topology, BatchMode, System};
 use crate::site::Site;
-use crate::tally::AckTracker;
+use crate::ack_tracker::AckTracker;
 use crate::tools::Tools;
 use crate::usage::NodeProcess;
 

@@ -17,7 +17,7 @@ use crate::error::BenchError;
 use crate::latency::Latencies;
 use crate::pace::{EventGenerator, Pace, Stamp};
 use crate::plan::{PublishLoad, Timings};
-use crate::tally::{PublishStats, AckTracker};
+use crate::ack_tracker::{PublishStats, AckTracker};
 
 /// Nice value of the open-loop sender thread, which would fall behind on a fully loaded machine. It has no effect if
 /// the user may not raise priorities.

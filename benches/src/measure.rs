@@ -16,7 +16,7 @@ use crate::plan::{Preload, Case, Topology, PublishLoad, BatchMode, Timings, VALU
 use crate::read::{self, ReadStats};
 use crate::record::Outcome;
 use crate::site::Site;
-use crate::tally::{PublishStats, AckTracker};
+use crate::ack_tracker::{PublishStats, AckTracker};
 use crate::tools::Tools;
 use crate::usage::{CpuSnapshot, Usage, reset_peak_rss};
 use crate::wan::Wan;
@@ -70,9 +70,9 @@ impl Bench<'_> {
 
     async fn measure_at(&self, case: &Case, sites: &[Site]) -> Result<Outcome, BenchError> {
         match case.workload {
-            Workload::Append(bytes) => crate::files::append(self.dir, bytes, self.timings.measured).await,
-            Workload::ReadFile(bytes) => crate::files::read_once(self.dir, bytes).await,
-            Workload::CopyFile(bytes) => crate::files::copy(self.dir, bytes).await,
+            Workload::Append(bytes) => crate::disk_baseline::append(self.dir, bytes, self.timings.measured).await,
+            Workload::ReadFile(bytes) => crate::disk_baseline::read_once(self.dir, bytes).await,
+            Workload::CopyFile(bytes) => crate::disk_baseline::copy(self.dir, bytes).await,
             Workload::Recover(bytes) => crate::recovery::recover(self, bytes).await,
             Workload::CatchUp(events) => {
                 let cluster = self.start(case, sites).await?;

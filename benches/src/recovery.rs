@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use crate::cluster::Cluster;
 use crate::error::BenchError;
-use crate::files::drop_page_cache;
+use crate::disk_baseline::drop_page_cache;
 use crate::measure::Bench;
 use crate::plan::{Topology, Security, System, VALUE_BYTES};
 use crate::record::Outcome;

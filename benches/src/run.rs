@@ -6,7 +6,7 @@ use std::time::Instant;
 use serde_json::json;
 
 use crate::error::{BenchError, io};
-use crate::files;
+use crate::disk_baseline;
 use crate::limits::MachineLimits;
 use crate::machine::Machine;
 use crate::measure::Bench;
@@ -63,7 +63,7 @@ impl Plan {
         let records_path = records.unwrap_or_else(|| dir.join("records.jsonl"));
         let mut records = RecordFile::open(&records_path)?;
         eprintln!("warming up, and measuring what the machine can do");
-        files::warm_up(&dir.join("warm"), WARM_UP_BYTES).await?;
+        disk_baseline::warm_up(&dir.join("warm"), WARM_UP_BYTES).await?;
         let before = measure_limits(&dir, timings).await?;
         for row in &rows {
             eprintln!("{}: {}", row.name, row.title);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use meridian_chaos_live::HostLock;
 use meridian_chaos_live::net::{self, Namespaces, enter_namespace};
-use meridian_chaos_live::trouble::ChaosError;
+use meridian_chaos_live::error::ChaosError;
 use meridian_chaos_live::wan::{LinkProfile, Relay};
 
 use crate::error::BenchError;

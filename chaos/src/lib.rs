@@ -14,9 +14,9 @@ mod ports;
 mod seed;
 mod shards;
 mod signals;
-mod verified;
+mod verify_report;
 mod wait;
-mod world;
+mod cluster;
 
 pub use binary::meridian;
 pub use command::{RunningCommand, CommandOutput};
@@ -26,6 +26,6 @@ pub use load::{AckedEvent, LoadGenerator, assert_stored_exactly, longest_ack_gap
 pub use ports::free_ports;
 pub use seed::{Seed, print_line, skip};
 pub use shards::{NodeRow, ShardRow};
-pub use verified::{LaneRegionReport, LaneReport, RegionReport, VerifyReport};
+pub use verify_report::{LaneRegionReport, LaneReport, RegionReport, VerifyReport};
 pub use wait::wait_until;
-pub use world::{ClusterSetup, TestCluster};
+pub use cluster::{ClusterSetup, TestCluster};

@@ -9,7 +9,7 @@ use crate::error::BenchError;
 use crate::measure::Bench;
 use crate::meridian::idle_stream_name;
 use crate::plan::{Bound, Topology, PublishLoad};
-use crate::tally::PublishStats;
+use crate::ack_tracker::PublishStats;
 use crate::text::{count, quantiles};
 
 const PACED_STREAM: &str = "paced";

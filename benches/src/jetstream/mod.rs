@@ -27,7 +27,7 @@ use crate::DEFAULT_TIMEOUT;
 use crate::error::{BenchError, io};
 use crate::plan::Sync;
 use crate::site::Site;
-use crate::tally::AckTracker;
+use crate::ack_tracker::AckTracker;
 use crate::usage::NodeProcess;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

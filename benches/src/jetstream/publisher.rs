@@ -16,7 +16,7 @@ use super::ack::{self, Ack, Operation};
 use super::api::connect;
 use crate::DEFAULT_TIMEOUT;
 use crate::error::BenchError;
-use crate::tally::AckTracker;
+use crate::ack_tracker::AckTracker;
 
 /// Messages per ack in batched mode. A window smaller than twice this value would stall between acks.
 pub const ACK_EVERY: u16 = 64;

@@ -15,7 +15,7 @@ use super::server::JVM_TIMEOUT;
 use super::{Mode, Publisher, Reader, Tuning, settings};
 use crate::error::BenchError;
 use crate::plan::PARTITIONS;
-use crate::tally::AckTracker;
+use crate::ack_tracker::AckTracker;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 

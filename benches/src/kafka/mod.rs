@@ -30,7 +30,7 @@ use crate::error::{BenchError, io};
 use crate::pace::{EventGenerator, Stamp};
 use crate::plan::{Flush, Timings, Tuning, VALUE_BYTES};
 use crate::site::Site;
-use crate::tally::AckTracker;
+use crate::ack_tracker::AckTracker;
 use crate::usage::NodeProcess;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 use super::server::JVM_TIMEOUT;
 use crate::error::BenchError;
-use crate::tally::AckTracker;
+use crate::ack_tracker::AckTracker;
 
 /// Wait before retrying when the client's queue is full. The queue holds many times what is sent in this time.
 const QUEUE_FULL_BACKOFF: Duration = Duration::from_micros(500);

@@ -19,7 +19,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::side::TestServer;
+use super::test_server::TestServer;
 use crate::DEFAULT_TIMEOUT;
 use crate::error::{BenchError, io};
 use crate::figures::{Figure, Scale};

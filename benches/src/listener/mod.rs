@@ -4,8 +4,8 @@
 //! A run that loses or duplicates an event produces no result.
 
 mod connections;
-mod contests;
-mod side;
+mod comparisons;
+mod test_server;
 mod turns;
 
 use std::net::SocketAddr;
@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 
 use tokio::task::spawn_blocking;
 
-use self::contests::Comparisons;
-use self::side::TestServer;
+use self::comparisons::Comparisons;
+use self::test_server::TestServer;
 use crate::error::{BenchError, io};
 use crate::figures::FigureSet;
 use crate::kafka::{Broker, Kafka, Options};
@@ -22,7 +22,7 @@ use crate::meridian::MeridianCluster;
 use crate::plan::{Flush, Topology, Security, System, Tuning};
 use crate::run::WARM_UP_BYTES;
 use crate::site::{self, Site};
-use crate::{files, limits};
+use crate::{disk_baseline, limits};
 
 const CONNECTIONS: &str = "connections";
 const NAMES: [&str; 4] = [CONNECTIONS, "librdkafka", "latency", "tools"];
@@ -73,7 +73,7 @@ async fn compare_with_kafka(
 ) -> Result<(), BenchError> {
     let (scale, jars) = (figures.scale, figures.bench().tools.kafka()?.to_owned());
     eprintln!("warming up, and measuring what the disk can do");
-    files::warm_up(dir, scale.count(WARM_UP_BYTES)).await?;
+    disk_baseline::warm_up(dir, scale.count(WARM_UP_BYTES)).await?;
     let disk_dir = dir.to_owned();
     let [small, _, large] = spawn_blocking(move || limits::disk(&disk_dir, scale.duration(1.0))).await??;
     let kafka = Kafka::start(&jars, KAFKA_OPTIONS, sites, dir.join("kafka")).await?;

@@ -13,7 +13,7 @@ use super::Region;
 use super::connection::{EventClient, connect};
 use crate::DEFAULT_TIMEOUT;
 use crate::error::BenchError;
-use crate::tally::AckTracker;
+use crate::ack_tracker::AckTracker;
 
 /// A publisher that runs each call in its own task.
 pub struct UnaryPublisher {

@@ -21,7 +21,7 @@ use super::Region;
 use super::connection::connect;
 use crate::error::BenchError;
 use crate::plan::PARTITIONS;
-use crate::tally::AckTracker;
+use crate::ack_tracker::AckTracker;
 
 /// Due times of the unacknowledged events, by request ID.
 type InFlight = Arc<Mutex<HashMap<u64, Duration>>>;

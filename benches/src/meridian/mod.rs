@@ -8,7 +8,7 @@ mod reader;
 mod sdk;
 mod security;
 mod worker;
-mod world;
+mod cluster;
 
 pub use calls::UnaryPublisher;
 pub use connection::{GroupClient, connect, connect_groups};
@@ -16,4 +16,4 @@ pub use messages::StreamingPublisher;
 pub use reader::Reader;
 pub use sdk::SdkPublisher;
 pub use worker::Worker;
-pub use world::{Region, MeridianCluster, idle_stream_name};
+pub use cluster::{Region, MeridianCluster, idle_stream_name};

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use super::Region;
 use crate::DEFAULT_TIMEOUT;
 use crate::error::BenchError;
-use crate::tally::AckTracker;
+use crate::ack_tracker::AckTracker;
 
 /// An SDK publisher and the task that receives its acks.
 pub struct SdkPublisher {

@@ -91,7 +91,7 @@ mod tests {
     use crate::pace::{EventGenerator, Stamp};
     use crate::plan::{Topology, Security, Timings};
     use crate::site;
-    use crate::tally::AckTracker;
+    use crate::ack_tracker::AckTracker;
 
     const EVENTS: u64 = 500;
 

@@ -1,7 +1,7 @@
 //! Renders the recorded results as a Markdown report.
 
-mod judged;
-mod pictures;
+mod evaluation;
+mod charts;
 #[cfg(test)]
 mod tests;
 
@@ -13,10 +13,10 @@ use crate::plan::{Bound, Metric, Row, Timings, Sync, System, VALUE_BYTES};
 use crate::record::{Outcome, Record};
 use crate::server::Profile;
 use crate::text::{Table, count, mib, quantiles};
-pub use judged::median;
-pub use pictures::Chart;
+pub use evaluation::median;
+pub use charts::Chart;
 
-use judged::{Evaluation, valid_outcomes, metric_value, metric_label};
+use evaluation::{Evaluation, valid_outcomes, metric_value, metric_label};
 
 /// Directory of the charts, relative to the report.
 pub const CHART_DIR: &str = "pictures";
@@ -166,7 +166,7 @@ impl Report<'_> {
     /// # Errors
     /// Fails if drawing fails.
     pub fn charts(&self) -> Result<Vec<Chart>, BenchError> {
-        pictures::draw(self.rows, self.records)
+        charts::draw(self.rows, self.records)
     }
 
     fn gallery(&self) -> String {

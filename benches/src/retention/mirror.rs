@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use super::{Figure, Scale, REUSED_FILES_METRIC};
 use crate::cluster::Cluster;
 use crate::error::{BenchError, io};
-use crate::files;
+use crate::disk_baseline;
 use crate::measure::Bench;
 use crate::plan::{Case, Metric, Topology, PublishLoad, Row, Security, Timings, System, VALUE_BYTES, Workload};
 use crate::results::median;
@@ -63,7 +63,7 @@ pub async fn measure(bench: &Bench<'_>, scale: Scale) -> Result<Vec<Figure>, Ben
     let row = row()?;
     let (mut disks, mut turns) = (Vec::new(), Vec::new());
     for turn in 1..=scale.count(bench.timings.turns as u64) {
-        disks.push(files::append(bench.dir, 1 << 20, bench.timings.limit_probe).await?.bytes);
+        disks.push(disk_baseline::append(bench.dir, 1 << 20, bench.timings.limit_probe).await?.bytes);
         for case in &row.cases {
             let result = Box::pin(measure_case(bench, case)).await?;
             eprintln!("  {turn} {}: {} events/s", case.name, count(result.rate.round() as u64));

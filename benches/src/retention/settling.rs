@@ -10,7 +10,7 @@ use crate::cluster::Cluster;
 use crate::error::BenchError;
 use crate::measure::Bench;
 use crate::plan::{Bound, PublishLoad, VALUE_BYTES};
-use crate::tally::PublishStats;
+use crate::ack_tracker::PublishStats;
 use crate::text::quantiles;
 
 const RETAINED_STREAM: &str = "kept";

@@ -8,7 +8,7 @@ use super::{Figure, Scale, volume_bytes, start_cluster};
 use crate::DEFAULT_TIMEOUT;
 use crate::cluster::Cluster;
 use crate::error::{BenchError, io};
-use crate::files::{self, drop_page_cache};
+use crate::disk_baseline::{self, drop_page_cache};
 use crate::measure::Bench;
 use crate::plan::{Bound, VALUE_BYTES};
 use crate::text::mib;
@@ -19,7 +19,7 @@ const STORED_GIB: f64 = 10.0;
 const READ_GIB: f64 = 2.0;
 
 pub async fn measure(bench: &Bench<'_>, scale: Scale) -> Result<Vec<Figure>, BenchError> {
-    let disk = files::read_once(bench.dir, scale.bytes(READ_GIB).max(1 << 20)).await?;
+    let disk = disk_baseline::read_once(bench.dir, scale.bytes(READ_GIB).max(1 << 20)).await?;
     let mut cluster = Cluster::Meridian(start_cluster(bench, scale).await?);
     cluster.create_stream(STREAM).await?;
     let events = scale.bytes(STORED_GIB) / VALUE_BYTES as u64;

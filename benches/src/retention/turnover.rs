@@ -9,7 +9,7 @@ use super::{Figure, Scale, REUSED_FILES_METRIC, volume_bytes, start_cluster};
 use crate::DEFAULT_TIMEOUT;
 use crate::cluster::Cluster;
 use crate::error::BenchError;
-use crate::files;
+use crate::disk_baseline;
 use crate::measure::Bench;
 use crate::plan::{Bound, PARTITIONS, PublishLoad, BatchMode, VALUE_BYTES};
 use crate::text::mib;
@@ -23,7 +23,7 @@ const BATCH_BYTES: usize = 1_000_000;
 const RELEASE_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 pub async fn measure(bench: &Bench<'_>, scale: Scale) -> Result<Vec<Figure>, BenchError> {
-    let disk = files::append(bench.dir, 1 << 20, bench.timings.limit_probe).await?;
+    let disk = disk_baseline::append(bench.dir, 1 << 20, bench.timings.limit_probe).await?;
     let mut cluster = Cluster::Meridian(start_cluster(bench, scale).await?);
     let live = scale.bytes(LIVE_GIB);
     let settings = StreamSettings {

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::trouble::{Context as _, ChaosError};
+use crate::error::{Context as _, ChaosError};
 
 /// Install locations on Debian and its derivatives.
 const LIBFAKETIME_PATHS: [&str; 3] = [

@@ -4,20 +4,20 @@
 //! The host's own network, disks and clock are never touched. Everything runs in dedicated namespaces, mounts and files
 //! with a common prefix, so that the next run can remove what an interrupted run left behind.
 
-mod alone;
+mod host_lock;
 pub mod binary;
 pub mod clock;
 pub mod disk;
-pub mod laws;
+pub mod invariants;
 pub mod net;
 pub mod record;
 pub mod runner;
 pub mod scenario;
 pub mod shell;
 mod skipped;
-pub mod trouble;
+pub mod error;
 pub mod wan;
-pub mod world;
+pub mod cluster;
 
-pub use alone::HostLock;
+pub use host_lock::HostLock;
 pub use skipped::{or_skip, print_line};

@@ -7,7 +7,7 @@ use clap::{Parser, Subcommand};
 use meridian_chaos_live::runner::{RunStatus, RunLog, run_once, table};
 use meridian_chaos_live::print_line;
 use meridian_chaos_live::scenario::{RunOptions, Scenario, all};
-use meridian_chaos_live::trouble::ChaosError;
+use meridian_chaos_live::error::ChaosError;
 use rand::RngExt as _;
 
 /// Faults of the network, the disk and the clock on real processes.

@@ -4,7 +4,7 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::trouble::{Context as _, ChaosError};
+use crate::error::{Context as _, ChaosError};
 
 /// Searched instead of `PATH`, which may lack the sbin directories.
 const SEARCH_DIRS: [&str; 6] = ["/usr/sbin", "/usr/bin", "/sbin", "/bin", "/usr/local/sbin", "/usr/local/bin"];

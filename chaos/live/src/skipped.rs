@@ -2,7 +2,7 @@
 
 use std::io::Write as _;
 
-use crate::trouble::ChaosError;
+use crate::error::ChaosError;
 
 /// Prints a line to stderr, bypassing the test harness's output capture.
 pub fn print_line(line: &str) {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use meridian_shard::behind::CheckpointQueue;
+use meridian_shard::checkpoint_queue::CheckpointQueue;
 use meridian_shard::{ReplicationError, ShardKind, LogPoint, Publish, Replica, ReplicaSet, RequestId, Totals};
 use meridian_storage::{Chain, Entry, Frame, FrameEffects};
 use meridian_types::{Hlc, LeaderEpoch, NodeId, Seq, ShardId};

@@ -7,7 +7,7 @@ use meridian_metadata::catalog::Catalog;
 use meridian_metadata::driver::Heartbeat;
 use meridian_metadata::placement::Placement;
 use meridian_mirror::{ConnectionId, Connections, DurableMarks, Feed};
-use meridian_shard::behind::CheckpointQueue;
+use meridian_shard::checkpoint_queue::CheckpointQueue;
 use meridian_shard::{ShardKind, LogPoint, OpenPlan, ReadError, Reader, Recovery, Replica, Totals, frame_effects};
 use meridian_storage::index::{FrameEffects, Index, IndexError, MemoryKeyValue};
 use meridian_storage::{
@@ -24,7 +24,7 @@ use uuid::Uuid;
 use crate::check::Checkers;
 use crate::check::stored::StoredLog;
 use crate::host::{ShardHost, UnappliedFrame};
-use crate::queue::WriteQueue;
+use crate::write_queue::WriteQueue;
 use crate::settler::Settler;
 
 /// Number of idempotent producers that a shard caches. Small, so that lookups reach the index.

@@ -11,7 +11,7 @@ use meridian_types::mutant::{self, Mutant};
 use crate::check::{Violation, Invariant};
 use crate::coverage::Coverage;
 use crate::delivery;
-use crate::world::SimCluster;
+use crate::cluster::SimCluster;
 
 /// Minimum number of client operations in a history.
 pub const MIN_OPERATIONS: u64 = 100;

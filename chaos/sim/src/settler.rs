@@ -2,7 +2,7 @@
 //! time.
 
 use meridian_storage::index::{Index, CompactionResult};
-use meridian_storage::settling::{CompactionError, Compaction, CompactionStep};
+use meridian_storage::compaction::{CompactionError, Compaction, CompactionStep};
 use meridian_storage::{Entry, FrameLocation, Volume};
 use meridian_types::ShardId;
 

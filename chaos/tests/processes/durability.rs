@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::cable::PeerProxy;
+use crate::support::peer_proxy::PeerProxy;
 use meridian_chaos::{ClusterSetup, TestCluster, wait_until};
 use meridian_sdk::{Ack, Client, ClientOptions, Event, Publisher, PublisherOptions};
 use tokio::runtime::Runtime;

@@ -1,8 +1,8 @@
 //! Tests that run nodes as real processes, and kill, stop and damage them.
 
-mod alone;
+mod no_quorum;
 mod any_node;
-mod apart;
+mod partitions_and_clocks;
 mod backpressure;
 mod damage;
 mod durability;
@@ -14,10 +14,10 @@ mod groups;
 mod identity;
 mod kills;
 mod lag;
-mod members;
+mod group_consumer;
 mod metering;
 mod node_kills;
-mod node_life;
+mod node_lifecycle;
 mod peer_tls;
 mod prometheus;
 mod queues;

@@ -5,7 +5,7 @@
 //! The checks read `cargo metadata`, `cargo tree` and source text, and return a list of violations. They never modify
 //! anything.
 
-mod circles;
+mod cycles;
 mod features;
 mod layers;
 mod manifest;
@@ -14,7 +14,7 @@ mod sizes;
 mod sources;
 mod unused;
 
-pub use circles::{Cycle, KNOWN_CYCLES, check_cycles, find_cycles};
+pub use cycles::{Cycle, KNOWN_CYCLES, check_cycles, find_cycles};
 pub use features::{FeatureTree, check_features, check_hack_dependents};
 pub use layers::{LAYER_RULES, LayerRule, check_layers};
 pub use manifest::Manifest;

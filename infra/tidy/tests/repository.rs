@@ -6,7 +6,7 @@ use std::process::Command;
 
 use meridian_tidy::{
     Violation, PURE_CORES, FeatureTree, KNOWN_CYCLES, Manifest, LAYER_RULES, check_cycles, check_features, check_hack_dependents,
-    check_layers, check_sizes, check_source, check_unused, check_workspace_dependencies, circles,
+    check_layers, check_sizes, check_source, check_unused, check_workspace_dependencies, cycles,
 };
 
 /// Returns the repository root, relative to the crate directory in which Cargo runs tests. A compile-time path could

@@ -1,8 +1,8 @@
 //! Implements `meridian consume`, which reads the events of all regions from one region.
 
-mod held_up;
+mod open_transactions;
 mod member;
-mod silence;
+mod idle_timeout;
 
 use std::collections::HashMap;
 use std::io::{self, BufWriter, StdoutLock, Write as _};
@@ -10,15 +10,15 @@ use std::time::{Duration, Instant};
 
 use futures::FutureExt as _;
 use meridian_connect::target::Target;
-use meridian_ingest::row::{EventRow, GapRow, RegionNames};
+use meridian_ingest::event_json::{EventRow, GapRow, RegionNames};
 use meridian_sdk::v1::Stream;
 use meridian_sdk::{
     Admin, Client, ConsumeError, ConsumedEvent, ConsumerOptions, Gap, Item, Reason, StartFrom,
 };
 use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::near::{self, HasReason as _};
+use meridian_terminal::suggest::{self, HasReason as _};
 use meridian_terminal::signals::Signals;
-use meridian_terminal::{human, moment, output};
+use meridian_terminal::{human, timestamp, output};
 use meridian_types::{Cursor, Lane, Offset, RegionId, StreamId, Timestamp};
 
 use crate::scope::Scope;
@@ -108,7 +108,7 @@ pub fn parse_from(text: &str) -> Result<StartFrom, String> {
 }
 
 fn parse_timestamp(text: &str) -> Result<Timestamp, String> {
-    moment::parse(text, jiff::Timestamp::now())
+    timestamp::parse(text, jiff::Timestamp::now())
 }
 
 /// Guesses whether `text` is a cursor. Cursors are long and start with a small number, which is `A` in base64.
@@ -142,7 +142,7 @@ pub async fn run(args: Args) -> Outcome {
     let stalls = consumer.stalled_transactions();
     let reading = Box::pin(read(&args, end.as_ref().map(EndOffsets::new), &mut consumer, &mut printer, &signals));
     let result =
-        held_up::with_reporting(&client, &args.stream, end.as_ref(), reporting_stalls(stalls, reading)).await;
+        open_transactions::with_reporting(&client, &args.stream, end.as_ref(), reporting_stalls(stalls, reading)).await;
     let outcome = match result {
         Err(ReadError::Consume(error)) => Err(explain_error(&printer.client.admin(), &args, error).await),
         Err(ReadError::Other(failure)) => Err(failure),
@@ -197,7 +197,7 @@ async fn explain_error(admin: &Admin, args: &Args, error: ConsumeError) -> Failu
     {
         return Failure::input(advice);
     }
-    near::stream_failure(admin, &args.stream, error).await
+    suggest::stream_failure(admin, &args.stream, error).await
 }
 
 /// Returns advice for a cursor that does not belong to stream `name`. Returns `None` if it does, or if the stream does
@@ -246,7 +246,7 @@ async fn read(
                     exit = signals.wait() => return Ok(exit),
                     () = &mut stdout_closed => return Ok(Exit::Ok),
                     () = tokio::time::sleep_until((last_event_at + args.timeout).into()), if args.until_caught_up => {
-                        return Err(Box::pin(silence::diagnose(&printer.client, args.timeout)).await.into());
+                        return Err(Box::pin(idle_timeout::diagnose(&printer.client, args.timeout)).await.into());
                     }
                 }
             }

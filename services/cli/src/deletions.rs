@@ -9,7 +9,7 @@ use meridian_connect::target::Target;
 use meridian_sdk::v1::{Deletion, StrayEvents};
 use meridian_sdk::{Admin, ConsumerOptions, Event, Item, Publisher, PublisherOptions};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::{human, near, output};
+use meridian_terminal::{human, suggest, output};
 use meridian_types::{Lane, Offset, StreamId};
 use serde::Serialize;
 
@@ -132,7 +132,7 @@ pub async fn recover(args: Recover) -> Outcome {
     let into = args.into.as_ref().unwrap_or(&name);
     let mut progress = RecoveryProgress::new(&deletion.strays)?;
     let options = PublisherOptions { progress_timeout: args.timeout, ..PublisherOptions::default() };
-    let publisher = near::for_stream(&admin, into, client.publisher(into, options).await).await?;
+    let publisher = suggest::for_stream(&admin, into, client.publisher(into, options).await).await?;
     let options = ConsumerOptions { timeout: args.timeout, ..ConsumerOptions::default() };
     let mut consumer = client.consumer_of_deleted(&name, id, options)?;
     let mut events = 0;

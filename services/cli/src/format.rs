@@ -5,7 +5,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 
 use meridian_node::config::NodeConfig;
-use meridian_node::{folder, owner_key};
+use meridian_node::{data_dir, owner_key};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::output;
 
@@ -20,7 +20,7 @@ pub struct Args {
 pub fn run(args: &Args) -> Outcome {
     let config = NodeConfig::load(&args.config).map_err(|error| Failure::input(error.to_string()))?;
     reexec_as_owner(&config.data_dir());
-    let identity = folder::format(&config).map_err(|error| Failure::input(error.to_string()))?;
+    let identity = data_dir::format(&config).map_err(|error| Failure::input(error.to_string()))?;
     output::line(format_args!(
         "{}: formatted for node {} of cluster {}, disk {}",
         config.data_dir().display(),

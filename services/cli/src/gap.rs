@@ -7,10 +7,10 @@ use clap::{Args, Subcommand};
 use meridian_connect::target::Target;
 use meridian_sdk::v1::RegionGap;
 use meridian_terminal::exit::{Exit, Outcome};
-use meridian_terminal::{human, moment, near, output};
+use meridian_terminal::{human, timestamp, suggest, output};
 use serde::Serialize;
 
-use crate::answers::{STRAGGLER_TIMEOUT, query_regions, selected_regions};
+use crate::fan_out::{STRAGGLER_TIMEOUT, query_regions, selected_regions};
 
 /// Subcommands of `meridian gap`.
 #[derive(Debug, Subcommand)]
@@ -100,7 +100,7 @@ pub async fn run(command: Command) -> Outcome {
     if let Some(stream) = &args.stream {
         // Check that the stream exists, since a mistyped name would also show no gaps.
         let admin = args.target.any_region(args.timeout)?.admin();
-        near::for_stream(&admin, stream, admin.get_stream(stream).await).await?;
+        suggest::for_stream(&admin, stream, admin.get_stream(stream).await).await?;
     }
     let regions = selected_regions(&args.target, args.timeout).await?;
     let responses = query_regions(&regions, STRAGGLER_TIMEOUT, |region| region.admin.list_gaps());
@@ -139,7 +139,7 @@ fn page(rows: &[GapRow]) -> output::Page {
             1 => human::count(row.first),
             _ => format!("{} to {}", human::count(row.first), human::count(row.last)),
         };
-        let (partition, since) = (row.partition.to_string(), moment::format_utc(row.since_ms));
+        let (partition, since) = (row.partition.to_string(), timestamp::format_utc(row.since_ms));
         line(&row.region, &row.stream, &partition, &row.origin, &offsets, &since, &row.reason());
     }
     page

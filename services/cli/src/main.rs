@@ -3,7 +3,7 @@
 //! Requested output goes to stdout and everything else to stderr, and exit codes are meaningful. Server crates may only
 //! be used through `node`, for `serve` and `dev`.
 
-mod answers;
+mod fan_out;
 mod backup;
 mod commands;
 mod completions;
@@ -30,7 +30,7 @@ mod region_names;
 mod retention;
 mod scope;
 mod serve;
-mod settling;
+mod shard_wait;
 mod shard;
 mod stream;
 mod support_bundle;

@@ -12,7 +12,7 @@ use futures::future::join_all;
 use meridian_connect::names::{NodeNames, NodeArg};
 use meridian_connect::target::{ClusterTarget, ResolvedNode, Target};
 use meridian_node::config::NodeConfig;
-use meridian_node::folder;
+use meridian_node::data_dir;
 use meridian_sdk::v1::unreached_address::Listener;
 use meridian_sdk::v1::{self, AddNodeRequest, GetTopologyResponse, Shard, UnreachedAddress};
 use meridian_terminal::colour::Tone;
@@ -23,8 +23,8 @@ use meridian_types::NodeId;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::settling;
-use crate::settling::WaitStatus;
+use crate::shard_wait;
+use crate::shard_wait::WaitStatus;
 
 /// Node commands.
 #[derive(Debug, Subcommand)]
@@ -201,7 +201,7 @@ async fn drain(args: Drain) -> Outcome {
         );
         return Ok(Exit::Ok);
     }
-    let exit = settling::wait(&region.admin, |shards| drain_status(id, &node, shards)).await?;
+    let exit = shard_wait::wait(&region.admin, |shards| drain_status(id, &node, shards)).await?;
     if exit == Exit::Ok {
         eprintln!("node {node} of region {region_name} is empty and can be removed");
     }
@@ -271,7 +271,7 @@ async fn add(args: Add) -> Outcome {
 fn rebuild_index(file: &Path) -> Outcome {
     let input_error = |error: &dyn std::error::Error| Failure::input(error.to_string());
     let config = NodeConfig::load(file).map_err(|error| input_error(&error))?;
-    let had_index = folder::DataDir::open(&config).and_then(|folder| folder.discard_index());
+    let had_index = data_dir::DataDir::open(&config).and_then(|folder| folder.discard_index());
     let summary = if had_index.map_err(|error| input_error(&error))? { "deleted the index" } else { "there is no index" };
     eprintln!(
         "{summary}; start node {} to rebuild the index (the rebuild reads the whole volume)",
@@ -285,7 +285,7 @@ fn rebuild_index(file: &Path) -> Outcome {
 pub fn request_from_config(file: &Path) -> Result<(AddNodeRequest, Vec<String>), Failure> {
     let input_error = |error: &dyn std::error::Error| Failure::input(error.to_string());
     let config = NodeConfig::load(file).map_err(|error| input_error(&error))?;
-    let identity = folder::read_identity(&config).map_err(|error| input_error(&error))?;
+    let identity = data_dir::read_identity(&config).map_err(|error| input_error(&error))?;
     let (peer, client) = config.advertised_addresses();
     let seeds = seed_endpoints(&config);
     let request = AddNodeRequest {

@@ -1,6 +1,6 @@
 //! Looks up the names of regions, which cursors and positions identify by number.
 
-use meridian_ingest::row::RegionNames;
+use meridian_ingest::event_json::RegionNames;
 use meridian_sdk::Admin;
 use meridian_terminal::exit::Failure;
 use meridian_types::RegionId;

@@ -9,11 +9,11 @@ use meridian_sdk::v1::get_retention_request::WhatIf;
 use meridian_sdk::v1::{GetRetentionResponse, KeptLane, StreamSettings};
 use meridian_sdk::{Admin, SdkError};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::{human, moment, near, output, question};
+use meridian_terminal::{human, timestamp, suggest, output, prompt};
 use meridian_types::{Cursor, Lane, Offset, StreamId, Timestamp, writer_name};
 use serde::Serialize;
 
-use crate::answers::{STRAGGLER_TIMEOUT, query_regions, selected_regions};
+use crate::fan_out::{STRAGGLER_TIMEOUT, query_regions, selected_regions};
 use crate::consume;
 
 /// The value that means "no limit" in a region's retention override. Users write `forever` or `all`.
@@ -156,7 +156,7 @@ async fn query_retention(
     let collected = match collected.await {
         Ok(collected) => collected,
         Err((region, error @ SdkError::Refused(_))) => {
-            return Err(near::stream_failure(&region.admin, stream, error).await);
+            return Err(suggest::stream_failure(&region.admin, stream, error).await);
         }
         Err((_, error)) => return Err(error.into()),
     };
@@ -185,11 +185,11 @@ fn describe_losses(RegionResponses { responses, unreachable }: &RegionResponses)
 
 /// Asks for confirmation of `effect`, or only prints it with `--yes` or without a terminal.
 fn confirm(effect: &str, yes: bool) -> Result<(), Failure> {
-    if !yes && question::is_interactive() {
-        return question::confirm(&format!("{effect}. This cannot be undone. Continue?"));
+    if !yes && prompt::is_interactive() {
+        return prompt::confirm(&format!("{effect}. This cannot be undone. Continue?"));
     }
     if !yes {
-        question::abort_on_piped_no()?;
+        prompt::abort_on_piped_no()?;
     }
     eprintln!("{effect}");
     Ok(())
@@ -228,7 +228,7 @@ pub async fn confirm_settings(
 
 /// Formats the warning that a disk will fill up before retention deletes anything.
 fn disk_full_warning(region: &str, at_ms: u64) -> String {
-    let at = moment::format_utc(at_ms);
+    let at = timestamp::format_utc(at_ms);
     let day = at.split('T').next().unwrap_or_default();
     format!(
         "a disk in region {region} will be full on {day} at the current growth rate. This retention \
@@ -249,7 +249,7 @@ fn parse_trim_point(text: &str) -> Result<TrimPoint, String> {
         Err(error) if consume::looks_like_cursor(text) => Err(error.to_string()),
         Err(_) => {
             let now = jiff::Timestamp::now();
-            let time = moment::parse(text, now).map_err(|error| {
+            let time = timestamp::parse(text, now).map_err(|error| {
                 format!("{error}. You can also use a cursor from `consume --print-cursor`")
             })?;
             if i128::from(time.0) > i128::from(now.as_millisecond()) {
@@ -306,7 +306,7 @@ pub async fn trim(args: Trim) -> Outcome {
     }
     // Echo the time as parsed, because a time without an offset is treated as UTC.
     let before = match &args.before {
-        TrimPoint::Time(time) => format!("received before {}", moment::format_utc(time.0)),
+        TrimPoint::Time(time) => format!("received before {}", timestamp::format_utc(time.0)),
         TrimPoint::Cursor(_) => "before that cursor".to_owned(),
     };
     let Some(losses) = describe_losses(&preview) else {
@@ -323,7 +323,7 @@ pub async fn trim(args: Trim) -> Outcome {
         TrimPoint::Time(_) => trim_cursor(responses)?,
     };
     let admin: Admin = args.target.any_region(args.timeout)?.admin();
-    near::for_stream(&admin, &args.stream, admin.trim_stream(&args.stream, &cursor).await).await?;
+    suggest::for_stream(&admin, &args.stream, admin.trim_stream(&args.stream, &cursor).await).await?;
     eprintln!("trimmed stream {}", args.stream);
     Ok(Exit::Ok)
 }
@@ -524,7 +524,7 @@ fn page(row: &RegionRow, now_ms: u64) -> output::Page {
             &human::count(lane.first),
             &lane.last.map_or_else(dash, human::count),
             &human::bytes(lane.bytes),
-            &lane.oldest_ms.map_or_else(dash, moment::format_utc),
+            &lane.oldest_ms.map_or_else(dash, timestamp::format_utc),
             &lane.describe_expiry(row, now_ms),
         );
     }

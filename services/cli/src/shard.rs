@@ -12,13 +12,13 @@ use meridian_sdk::{Reason, SdkError};
 use meridian_terminal::colour::Tone;
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::output::Page;
-use meridian_terminal::{human, near, output};
+use meridian_terminal::{human, suggest, output};
 use meridian_types::{Incarnation, NodeId, Origin, RegionId, ShardId, ShardNo, writer_name};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::settling;
-use crate::settling::WaitStatus;
+use crate::shard_wait;
+use crate::shard_wait::WaitStatus;
 
 /// Time that a region's nodes may take to learn of a scheduled move.
 const MOVE_START_TIMEOUT: Duration = Duration::from_secs(15);
@@ -128,7 +128,7 @@ async fn move_replica(args: Move) -> Outcome {
         return Ok(Exit::Ok);
     }
     let mut idle_since = None;
-    let exit = settling::wait(&region.admin, |shards| match replica_move.stage(shards) {
+    let exit = shard_wait::wait(&region.admin, |shards| match replica_move.stage(shards) {
         MoveStage::Done => WaitStatus::Settled,
         MoveStage::InProgress => {
             idle_since = None;
@@ -202,7 +202,7 @@ fn resolve_origin<'a>(topology: &'a GetTopologyResponse, origin: &str) -> Option
 fn resolve_shard(topology: &GetTopologyResponse, origin: &str, number: u16) -> Result<ShardId, Failure> {
     let Some((row, incarnation)) = resolve_origin(topology, origin) else {
         let names: Vec<&str> = topology.regions.iter().map(|row| row.name.as_str()).collect();
-        return Err(near::unknown_region(origin, &names));
+        return Err(suggest::unknown_region(origin, &names));
     };
     if u32::from(number) >= row.shards {
         return Err(Failure::input(format!(

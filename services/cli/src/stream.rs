@@ -9,8 +9,8 @@ use meridian_connect::target::Target;
 use meridian_sdk::v1::{DeleteStreamResponse, Stream, StreamSettings, UnheardNode};
 use meridian_sdk::{Admin, Reason, SdkError};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::near::{self, HasReason as _};
-use meridian_terminal::{human, output, question};
+use meridian_terminal::suggest::{self, HasReason as _};
+use meridian_terminal::{human, output, prompt};
 use meridian_types::StreamId;
 use serde::Serialize;
 
@@ -218,7 +218,7 @@ pub async fn run(command: Command) -> Outcome {
         Command::Create(args) => create(args).await,
         Command::Get(args) => {
             let admin = args.target.any_region(args.patience.timeout)?.admin();
-            let stream = near::for_stream(&admin, &args.stream, admin.get_stream(&args.stream).await).await?;
+            let stream = suggest::for_stream(&admin, &args.stream, admin.get_stream(&args.stream).await).await?;
             print(&StreamRow::from(stream), args.json)
         }
         Command::List(args) => list(args).await,
@@ -238,7 +238,7 @@ async fn delete(args: Delete) -> Outcome {
             eprintln!("stream {} does not exist", args.stream);
             return Ok(Exit::Ok);
         }
-        deleted => near::for_stream(&admin, &args.stream, deleted).await?,
+        deleted => suggest::for_stream(&admin, &args.stream, deleted).await?,
     };
     eprintln!("deleted stream {}", args.stream);
     let consequence = "until a node confirms the change, that node still accepts events for the stream and retains them \
@@ -253,9 +253,9 @@ async fn confirm_and_delete(
     args: &Delete,
     admin: &Admin,
 ) -> Result<Result<DeleteStreamResponse, SdkError>, Failure> {
-    if args.yes || !question::is_interactive() {
+    if args.yes || !prompt::is_interactive() {
         if !args.yes {
-            question::abort_on_piped_no()?;
+            prompt::abort_on_piped_no()?;
         }
         return Ok(admin.delete(&args.stream).await);
     }
@@ -264,7 +264,7 @@ async fn confirm_and_delete(
         Ok(stream) => stream,
         Err(error) => return Ok(Err(error)),
     };
-    question::confirm(&format!(
+    prompt::confirm(&format!(
         "delete stream {} (id {}) and all its events in every region?",
         args.stream, stream.id
     ))?;
@@ -357,7 +357,7 @@ async fn update(args: Update) -> Outcome {
     let client = args.target.any_region(args.patience.timeout)?;
     let admin = client.admin();
     let current = admin.get_stream_to(MANAGE_PERMISSION, &args.stream).await;
-    let current = near::for_stream(&admin, &args.stream, current).await?;
+    let current = suggest::for_stream(&admin, &args.stream, current).await?;
     let before = current.settings.unwrap_or_default();
     for region in
         args.remove_region_retention.iter().filter(|region| !before.region_retention.contains_key(*region))

@@ -11,7 +11,7 @@ use meridian_sdk::v1::{SkipTransactionsRequest, StalledTransaction, StreamSettin
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::output::Page;
 use meridian_terminal::table::Column::{Number, Text};
-use meridian_terminal::{human, near, output, question, table};
+use meridian_terminal::{human, suggest, output, prompt, table};
 use meridian_types::stall_setting::SKIP_STALLED_LABEL;
 use serde::Serialize;
 
@@ -181,7 +181,7 @@ async fn skip(args: Skip) -> Outcome {
             dry_run,
         };
         let response = admin.skip_transactions(&args.stream, request).await;
-        let response = near::for_stream(admin, &args.stream, response).await?;
+        let response = suggest::for_stream(admin, &args.stream, response).await?;
         let rows =
             response.transactions.iter().map(|transaction| TransactionRow::new(&response.region, transaction));
         Ok::<Vec<_>, Failure>(rows.collect())
@@ -190,17 +190,17 @@ async fn skip(args: Skip) -> Outcome {
     if args.dry_run {
         return print(&send_skip(true).await?, args.json, &empty_message);
     }
-    if !args.yes && question::is_interactive() {
+    if !args.yes && prompt::is_interactive() {
         let rows = send_skip(true).await?;
         if rows.is_empty() {
             return print(&rows, args.json, &empty_message);
         }
         eprint!("{}", page(&rows).text());
-        question::confirm(
+        prompt::confirm(
             "skip these transactions? If they were committed, readers will miss their events.",
         )?;
     } else if !args.yes {
-        question::abort_on_piped_no()?;
+        prompt::abort_on_piped_no()?;
     }
     let mut rows = send_skip(false).await?;
     for row in &mut rows {

@@ -11,8 +11,8 @@ use meridian_sdk::verify::{
 };
 use meridian_terminal::colour::Tone;
 use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::reading::ReadProgress;
-use meridian_terminal::{human, near, output};
+use meridian_terminal::read_progress::ReadProgress;
+use meridian_terminal::{human, suggest, output};
 use meridian_types::{Lane, Offset, writer_name};
 use tokio::time::Instant;
 
@@ -55,7 +55,7 @@ pub async fn run(args: Args) -> Outcome {
     read_progress.finish();
     if let Some(failure) = no_response_failure(&report) {
         if let Some(region) = regions.first().filter(|_| failure.exit == Exit::Rejected) {
-            near::for_stream(&region.admin, &args.stream, region.admin.get_stream(&args.stream).await).await?;
+            suggest::for_stream(&region.admin, &args.stream, region.admin.get_stream(&args.stream).await).await?;
         }
         return Err(failure);
     }

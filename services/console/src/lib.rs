@@ -3,7 +3,7 @@
 //! This crate looks only at a request's path and headers. It knows nothing about API calls or principals.
 
 mod files;
-mod own_requests;
+mod request_guard;
 
 pub use files::{PAGE_HEADERS, serve_page};
-pub use own_requests::{CookieMode, RequestGuard, is_loopback};
+pub use request_guard::{CookieMode, RequestGuard, is_loopback};

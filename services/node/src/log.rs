@@ -5,7 +5,7 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::config::{LogFormat, LogSection, check_level, known_targets, unknown_targets};
-use crate::recent_trouble::RecentWarningsLayer;
+use crate::recent_warnings::RecentWarningsLayer;
 
 /// An error from initialising logging.
 #[derive(Debug, thiserror::Error)]

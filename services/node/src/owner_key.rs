@@ -77,22 +77,22 @@ mod tests {
 
     use super::*;
     use crate::config::tests_support::node_config;
-    use crate::folder;
+    use crate::data_dir;
 
     #[test]
     fn formatting_founder_with_auth_creates_owner_key() {
         let dir = tempfile::tempdir().unwrap();
         let mut config = node_config(1, &dir.path().join("open"));
-        folder::format(&config).unwrap();
+        data_dir::format(&config).unwrap();
         assert!(!path(&config).exists());
         config = node_config(1, &dir.path().join("asks"));
         config.auth.required = true;
-        folder::format(&config).unwrap();
+        data_dir::format(&config).unwrap();
         let read = || fs::read_to_string(path(&config)).unwrap();
         let first = read();
         assert!(first.trim().parse::<ApiKey>().is_ok());
         assert_eq!(fs::metadata(path(&config)).unwrap().permissions().mode() & 0o777, 0o600);
-        assert!(folder::format(&config).is_err() && read() == first, "a refusal makes no owner");
+        assert!(data_dir::format(&config).is_err() && read() == first, "a refusal makes no owner");
         create(&config).unwrap();
         assert_ne!(read(), first);
     }

@@ -7,7 +7,7 @@ mod console;
 mod error;
 mod gaps;
 mod gateway;
-mod groups;
+mod raft_groups;
 mod kafka;
 mod listeners;
 mod mirror;
@@ -15,7 +15,7 @@ mod peers;
 mod routes;
 mod runtime;
 mod storage;
-mod surroundings;
+mod node_info;
 mod usage_reports;
 mod waiting;
 
@@ -23,7 +23,7 @@ use std::sync::{Arc, OnceLock};
 
 use meridian_admin::admin::Admin;
 use meridian_batch::MaybeTraces;
-use meridian_gateway::browser_calls::GrpcWebHandler;
+use meridian_gateway::grpc_web::GrpcWebHandler;
 use meridian_metadata::CatalogHandle;
 use meridian_mirror::{DurableMarks, NodeIdentity, PeerValidator};
 use meridian_region::{RegionAgent, BootstrapError, Region, until_restored};
@@ -41,15 +41,15 @@ pub use self::error::ServeError;
 
 use self::admin::report_memory_bound;
 use self::gateway::{ClientServers, services};
-use self::groups::{RaftGroups, wait_for_exclusion};
+use self::raft_groups::{RaftGroups, wait_for_exclusion};
 use self::listeners::{ClientListeners, Listeners, wait_for_failure};
 use self::mirror::Mirror;
 use self::storage::Storage;
 use self::waiting::WaitReason;
 use crate::config::NodeConfig;
-use crate::descriptors;
+use crate::fd_limit;
 use crate::disk_syncs::DiskSyncs;
-use crate::folder::DataDir;
+use crate::data_dir::DataDir;
 use crate::peer_dialer::PeerDialer;
 use crate::telemetry::{self, Telemetry};
 use crate::tls::NodeTls;
@@ -115,7 +115,7 @@ pub async fn serve_on(
     wrap_disk: impl FnOnce(Arc<dyn Disk>) -> Arc<dyn Disk>,
 ) -> Result<(), ServeError> {
     let config = telemetry::apply_env_overrides(config);
-    descriptors::reserve(config.limits.connections + MAX_REJECTED_CONNECTIONS)?;
+    fd_limit::reserve(config.limits.connections + MAX_REJECTED_CONNECTIONS)?;
     let tls = NodeTls::read(&config).map_err(|(listener, source)| ServeError::Tls { listener, source })?;
     let mut data_dir = DataDir::open(&config)?;
     data_dir.check_not_superseded()?;

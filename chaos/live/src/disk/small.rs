@@ -4,7 +4,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use crate::shell::run;
-use crate::trouble::{Context as _, ChaosError};
+use crate::error::{Context as _, ChaosError};
 
 /// Name of the loop devices' backing files, used to find leftovers.
 const IMAGE_NAME: &str = "mlive-small.ext4";

@@ -8,7 +8,7 @@ use std::path::Path;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use crate::net::NetHost;
-use crate::trouble::{Context as _, ChaosError};
+use crate::error::{Context as _, ChaosError};
 
 /// Moves the current thread into the host's network namespace permanently.
 ///

@@ -5,13 +5,13 @@
 //! network.
 
 mod address;
-mod cuts;
+mod firewall;
 mod enter;
 mod namespaces;
 
 pub(crate) use address::region_of;
 pub use address::{CLIENT_HOST, NAMESPACE_PREFIX, NetHost};
-pub use cuts::{BlockMode, Firewall};
+pub use firewall::{BlockMode, Firewall};
 pub use enter::{in_namespace, enter_namespace};
 pub use namespaces::Namespaces;
 pub(crate) use namespaces::route_wan;

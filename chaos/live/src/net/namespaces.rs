@@ -1,10 +1,10 @@
 //! Creates and removes the network namespaces of a cluster.
 
-use crate::alone::HostLock;
+use crate::host_lock::HostLock;
 use crate::net::address::{CLUSTER_CIDR, NAMESPACE_PREFIX};
 use crate::net::{NetHost, enter};
 use crate::shell::run;
-use crate::trouble::{Context as _, ChaosError};
+use crate::error::{Context as _, ChaosError};
 
 const BRIDGE: &str = "br0";
 

@@ -10,8 +10,8 @@ use tokio::task::JoinHandle;
 
 use crate::record::value::event_id;
 use crate::record::{Recorder, EntryKind};
-use crate::trouble::ChaosError;
-use crate::world::LiveCluster;
+use crate::error::ChaosError;
+use crate::cluster::LiveCluster;
 
 /// Returns the lane's name in the history: `PARTITION@ORIGIN`.
 pub(crate) fn lane_name(lane: &Lane) -> String {
@@ -56,7 +56,7 @@ async fn consume(
     stop: Arc<AtomicBool>,
 ) {
     let timeout = Duration::from_secs(300);
-    let client = match crate::world::client(endpoints, timeout) {
+    let client = match crate::cluster::client(endpoints, timeout) {
         Ok(client) => client,
         Err(connect_error) => return recorder.record(EntryKind::Missing { consumer: name, reason: connect_error.to_string() }),
     };

@@ -10,8 +10,8 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use crate::record::value::event_value;
 use crate::record::{Recorder, EntryKind};
-use crate::trouble::ChaosError;
-use crate::world::LiveCluster;
+use crate::error::ChaosError;
+use crate::cluster::LiveCluster;
 
 /// The workload of one publisher.
 #[derive(Clone, Copy, Debug)]
@@ -101,7 +101,7 @@ impl PublishTask {
 
     async fn publish(&self, next: &mut u64) -> Result<(), String> {
         let client =
-            crate::world::client(self.endpoints.clone(), self.load.timeout).map_err(|connect_error| connect_error.to_string())?;
+            crate::cluster::client(self.endpoints.clone(), self.load.timeout).map_err(|connect_error| connect_error.to_string())?;
         let options =
             // Use small batches, so that many are in flight when a fault occurs.
             PublisherOptions {

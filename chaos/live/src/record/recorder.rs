@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use crate::record::{Entry, EntryKind};
-use crate::trouble::{Context as _, ChaosError};
+use crate::error::{Context as _, ChaosError};
 
 /// A shared handle to the history, which is cheap to clone.
 #[derive(Clone, Debug)]

@@ -12,7 +12,7 @@ pub use state::RunLog;
 pub use table::table;
 
 use crate::scenario::{RunOptions, Scenario};
-use crate::trouble::ChaosError;
+use crate::error::ChaosError;
 
 const MAX_PRINTED_VIOLATIONS: usize = 12;
 

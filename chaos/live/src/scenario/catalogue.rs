@@ -1,12 +1,12 @@
 //! The list of all scenarios.
 
-use crate::laws::Verdict;
+use crate::invariants::Verdict;
 use crate::scenario::{
-    RunOptions, clocks, cut_off, deposed, failover, fenced, figures, flipped, full_disk, last_tail, lost_region,
-    middle, no_progress, one_way, own_flush, power, producers, raft_files, relayed, restored, sets, settling,
-    stopped, sync_error, two_claim, wan_down, wiped_disk,
+    RunOptions, clocks, cut_off, deposed, failover, fenced, failover_time, bit_flip, full_disk, last_tail, lost_region,
+    mid_file_corruption, no_progress, one_way, own_flush, power, producers, raft_files, relayed, restored, replica_sets, settling,
+    stopped, sync_error, competing_leaders, wan_down, wiped_disk,
 };
-use crate::trouble::ChaosError;
+use crate::error::ChaosError;
 
 /// A named fault scenario.
 #[derive(Clone, Copy, Debug)]
@@ -33,7 +33,7 @@ pub fn all() -> Vec<Scenario> {
         scenario(
             "04-bit-flip",
             "never served; repaired from a peer or a mirror; a metric counts it",
-            flipped::run,
+            bit_flip::run,
         ),
         scenario(
             "05-raft-file",
@@ -43,7 +43,7 @@ pub fn all() -> Vec<Scenario> {
         scenario(
             "06-middle",
             "garbled, with good frames after it: quarantined and repaired, nothing cut",
-            middle::run,
+            mid_file_corruption::run,
         ),
         scenario(
             "07-torn-tail",
@@ -85,10 +85,10 @@ pub fn all() -> Vec<Scenario> {
         scenario(
             "14-two-claim",
             "one leads in each epoch; how a breach ends a node: by simulation",
-            two_claim::run,
+            competing_leaders::run,
         ),
-        scenario("15-sets-change", "0 lost, no set stays between two", sets::run),
-        scenario("15-three-to-five", "three replicas, five, three, …: the same", sets::three_to_five),
+        scenario("15-sets-change", "0 lost, no set stays between two", replica_sets::run),
+        scenario("15-three-to-five", "three replicas, five, three, …: the same", replica_sets::three_to_five),
         scenario("16-wiped-disk", "refused under the old id", wiped_disk::run),
         scenario(
             "17-retry",
@@ -141,7 +141,7 @@ pub fn all() -> Vec<Scenario> {
             power::before_sync_replicated,
         ),
         scenario("38-fenced-leader", "it acknowledges nothing with a follower that is not fenced", fenced::run),
-        scenario("figure-kill", "leaders killed 20 times: the time without an ack", figures::kill),
-        scenario("figure-stop", "leaders stopped 20 times: the time without an ack", figures::stop),
+        scenario("figure-kill", "leaders killed 20 times: the time without an ack", failover_time::kill),
+        scenario("figure-stop", "leaders stopped 20 times: the time without an ack", failover_time::stop),
     ]
 }

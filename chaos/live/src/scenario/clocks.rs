@@ -8,10 +8,10 @@ use rand::RngExt as _;
 use rustix::process::Signal;
 
 use crate::record::{Load, EntryKind};
-use crate::scenario::stage::STREAM;
+use crate::scenario::harness::STREAM;
 use crate::scenario::{ScenarioResult, RunOptions, Harness};
-use crate::trouble::{Context as _, ChaosError};
-use crate::world::ClusterSpec;
+use crate::error::{Context as _, ChaosError};
+use crate::cluster::ClusterSpec;
 
 const CLOCK_OFFSETS_SECS: [i64; 8] = [600, 0, -600, 600, -30, 30, -600, 0];
 const TEN_YEARS_SECS: i64 = 3652 * 24 * 3600;
@@ -91,7 +91,7 @@ pub fn ten_years_ahead(options: RunOptions) -> ScenarioResult {
 fn set_week_retention(harness: &Harness) -> Result<(), ChaosError> {
     let endpoints = harness.cluster.endpoints(1);
     harness.cluster.clients.run(async move {
-        let admin = crate::world::client(endpoints, WAIT_TIMEOUT)?.admin();
+        let admin = crate::cluster::client(endpoints, WAIT_TIMEOUT)?.admin();
         let stream = admin.get_stream(STREAM).await.context("the stream")?;
         let settings = StreamSettings { retention_ms: Some(WEEK_MS), ..stream.settings.unwrap_or_default() };
         admin.update_stream(STREAM, settings, stream.version).await.context("its retention")?;

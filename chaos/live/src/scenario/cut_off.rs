@@ -11,8 +11,8 @@ use crate::record::Load;
 use crate::scenario::producers::block_volume_sync;
 use crate::scenario::quorum::{US, three_node_spec};
 use crate::scenario::{ScenarioResult, RunOptions, Harness};
-use crate::trouble::ChaosError;
-use crate::world::DiskKind;
+use crate::error::ChaosError;
+use crate::cluster::DiskKind;
 
 const NO_ACK_PERIOD: Duration = Duration::from_secs(4);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(40);

@@ -12,10 +12,10 @@ use crate::record::Load;
 use crate::scenario::power::VOLUME_FILES;
 use crate::scenario::quorum::{US, three_node_spec};
 use crate::scenario::raw::RawClient;
-use crate::scenario::stage::PARTITIONS;
+use crate::scenario::harness::PARTITIONS;
 use crate::scenario::{ScenarioResult, RunOptions, Harness};
-use crate::trouble::ChaosError;
-use crate::world::DiskKind;
+use crate::error::ChaosError;
+use crate::cluster::DiskKind;
 
 /// Frames sent to each partition on the isolated leader, more than the others write in the meantime.
 const STALE_FRAMES: u64 = 300;

@@ -11,8 +11,8 @@ use crate::scenario::producers::{expect_acked, check_same_positions};
 use crate::scenario::quorum::three_node_spec;
 use crate::scenario::raw::RawClient;
 use crate::scenario::{ScenarioResult, RunOptions, Harness};
-use crate::trouble::ChaosError;
-use crate::world::DiskKind;
+use crate::error::ChaosError;
+use crate::cluster::DiskKind;
 
 const EVENTS_PER_BATCH: u64 = 3;
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);

@@ -11,8 +11,8 @@ use rustix::process::Signal;
 use crate::record::Load;
 use crate::scenario::quorum::{US, three_node_spec};
 use crate::scenario::{ScenarioResult, RunOptions, Harness};
-use crate::trouble::ChaosError;
-use crate::world::DiskKind;
+use crate::error::ChaosError;
+use crate::cluster::DiskKind;
 
 const PAUSE_DURATION: Duration = Duration::from_millis(2500);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use crate::record::{Load, read_lanes};
 use crate::scenario::quorum::US;
 use crate::scenario::raw::RawClient;
-use crate::scenario::sets::{retire_one, wait_for};
+use crate::scenario::replica_sets::{retire_one, wait_for};
 use crate::scenario::{ScenarioResult, RunOptions, Harness};
-use crate::trouble::ChaosError;
-use crate::world::{DiskKind, ClusterSpec};
+use crate::error::ChaosError;
+use crate::cluster::{DiskKind, ClusterSpec};
 
 /// Disk size: the 256 MiB that the volume reserves for index and catalog, plus everything that the scenario publishes.
 const DISK_MIB: u64 = 1200;
@@ -50,7 +50,7 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             harness.log_step(format!("refused: {rejection}"));
             // The whole stream must remain readable.
             let events: usize =
-                read_lanes(&harness.cluster, 1, super::stage::STREAM)?.values().map(Vec::len).sum();
+                read_lanes(&harness.cluster, 1, super::harness::STREAM)?.values().map(Vec::len).sum();
             harness.log_step(format!("{events} events are read in us meanwhile"));
             std::thread::sleep(FULL_DURATION);
             if !harness.cluster.node_mut(us).is_running() {

@@ -12,8 +12,8 @@ use crate::record::{Load, read_lanes};
 use crate::scenario::power::VOLUME_FILES;
 use crate::scenario::quorum::{US, three_node_spec};
 use crate::scenario::{ScenarioResult, RunOptions, Harness};
-use crate::trouble::ChaosError;
-use crate::world::DiskKind;
+use crate::error::ChaosError;
+use crate::cluster::DiskKind;
 
 /// Number of the mirror region.
 const EU: u8 = 2;
@@ -43,7 +43,7 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             }
             harness.cluster.node(survivor).power_fs()?.lose_power(PowerLoss::All)?;
             harness.cluster.node(survivor).power_fs()?.stop_ignoring_syncs();
-            let mirrored = read_lanes(&harness.cluster, EU, super::stage::STREAM)?;
+            let mirrored = read_lanes(&harness.cluster, EU, super::harness::STREAM)?;
             harness.log_fault(format!(
                 "{} and {} are gone; {}, the last one, has lost {lost} bytes of its tail",
                 harness.node_name(others[0]),
@@ -61,7 +61,7 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             if !led_shards.is_empty() {
                 return Err(ChaosError::violation(format!("alone and without its tail it leads {led_shards:?}")));
             }
-            let mirrored_after = read_lanes(&harness.cluster, EU, super::stage::STREAM)?;
+            let mirrored_after = read_lanes(&harness.cluster, EU, super::harness::STREAM)?;
             for (lane, rows) in &mirrored {
                 if !mirrored_after.get(lane).is_some_and(|current| current.starts_with(rows)) {
                     return Err(ChaosError::violation(format!("eu does not hold what it held of {lane}")));

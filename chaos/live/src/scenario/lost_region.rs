@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::record::Load;
 use crate::scenario::{ScenarioResult, RunOptions, Harness};
-use crate::world::ClusterSpec;
+use crate::cluster::ClusterSpec;
 
 pub fn run(options: RunOptions) -> ScenarioResult {
     Harness::run(options, ClusterSpec::default(), Load::default(), |harness| {

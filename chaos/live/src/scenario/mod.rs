@@ -6,16 +6,16 @@
 mod catalogue;
 mod clocks;
 mod cut_off;
-mod damaged;
+mod corruption;
 mod deposed;
 mod failover;
 mod fenced;
-mod figures;
-mod flipped;
+mod failover_time;
+mod bit_flip;
 mod full_disk;
 mod last_tail;
 mod lost_region;
-mod middle;
+mod mid_file_corruption;
 mod no_progress;
 mod one_way;
 mod own_flush;
@@ -26,20 +26,20 @@ mod raft_files;
 mod raw;
 mod relayed;
 mod restored;
-mod sets;
+mod replica_sets;
 mod settling;
-mod stage;
+mod harness;
 mod stopped;
 mod sync_error;
-mod two_claim;
+mod competing_leaders;
 mod wan_down;
 mod wiped_disk;
 
 pub use catalogue::{Scenario, all};
-pub use stage::Harness;
+pub use harness::Harness;
 
-use crate::laws::Verdict;
-use crate::trouble::ChaosError;
+use crate::invariants::Verdict;
+use crate::error::ChaosError;
 
 /// The options of one scenario run.
 #[derive(Clone, Copy, Debug)]

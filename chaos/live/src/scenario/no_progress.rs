@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use crate::record::Load;
 use crate::scenario::{ScenarioResult, RunOptions, Harness};
-use crate::trouble::ChaosError;
-use crate::world::ClusterSpec;
+use crate::error::ChaosError;
+use crate::cluster::ClusterSpec;
 
 /// Large enough for handshakes, acks and pings, but not for batches.
 const MAX_PACKET_BYTES: usize = 250;

@@ -6,8 +6,8 @@ use std::time::Duration;
 use crate::record::Load;
 use crate::scenario::quorum::{US, three_node_spec};
 use crate::scenario::{ScenarioResult, RunOptions, Harness};
-use crate::trouble::ChaosError;
-use crate::world::DiskKind;
+use crate::error::ChaosError;
+use crate::cluster::DiskKind;
 
 const PARTITION_DURATION: Duration = Duration::from_secs(10);
 const SHORT_PARTITION_DURATION: Duration = Duration::from_secs(6);

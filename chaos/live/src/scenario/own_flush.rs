@@ -9,8 +9,8 @@ use crate::scenario::power::VOLUME_FILES;
 use crate::scenario::producers::block_volume_sync;
 use crate::scenario::quorum::{US, three_node_spec};
 use crate::scenario::{ScenarioResult, RunOptions, Harness};
-use crate::trouble::ChaosError;
-use crate::world::DiskKind;
+use crate::error::ChaosError;
+use crate::cluster::DiskKind;
 
 const SYNC_BLOCK_DURATION: Duration = Duration::from_millis(600);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);

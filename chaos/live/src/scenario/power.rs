@@ -9,8 +9,8 @@ use crate::disk::{PowerLoss, ReleaseMode};
 use crate::record::Load;
 use crate::scenario::quorum::US;
 use crate::scenario::{ScenarioResult, RunOptions, Harness};
-use crate::trouble::ChaosError;
-use crate::world::{DiskKind, ClusterSpec};
+use crate::error::ChaosError;
+use crate::cluster::{DiskKind, ClusterSpec};
 
 /// Path pattern that matches the volume's data files.
 pub(super) const VOLUME_FILES: &str = "volume/volume-";

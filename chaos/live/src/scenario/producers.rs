@@ -9,8 +9,8 @@ use crate::disk::{PowerLoss, ReleaseMode};
 use crate::record::Load;
 use crate::scenario::raw::{BatchResult, LaneOffset, RawClient};
 use crate::scenario::{ScenarioResult, RunOptions, Harness};
-use crate::trouble::ChaosError;
-use crate::world::{DiskKind, ClusterSpec};
+use crate::error::ChaosError;
+use crate::cluster::{DiskKind, ClusterSpec};
 
 const EVENTS_PER_BATCH: u64 = 3;
 const VOLUME_FILES: &str = "volume/volume-";

@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use crate::laws::longest_stall;
+use crate::invariants::longest_stall;
 use crate::scenario::Harness;
-use crate::trouble::ChaosError;
-use crate::world::{DiskKind, Leadership, ClusterSpec};
+use crate::error::ChaosError;
+use crate::cluster::{DiskKind, Leadership, ClusterSpec};
 
 /// Number of the region that has several nodes.
 pub const US: u8 = 1;

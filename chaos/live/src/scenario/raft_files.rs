@@ -11,8 +11,8 @@ use crate::record::Load;
 use crate::scenario::quorum::three_node_spec;
 use crate::scenario::{ScenarioResult, RunOptions, Harness};
 use crate::shell::run as shell;
-use crate::trouble::{Context as _, ChaosError};
-use crate::world::DiskKind;
+use crate::error::{Context as _, ChaosError};
+use crate::cluster::DiskKind;
 
 /// The corruption for each round: the file, and whether to truncate it instead of flipping a bit.
 const CORRUPTIONS: [(&str, bool); 4] = [("anchor", false), ("log", true), ("anchor", true), ("log", false)];

@@ -14,8 +14,8 @@ use tonic::transport::Endpoint;
 
 use crate::record::{RAW_PADDING, Recorder, EntryKind, lane_name};
 use crate::scenario::Harness;
-use crate::scenario::stage::STREAM;
-use crate::trouble::{Context as _, ChaosError};
+use crate::scenario::harness::STREAM;
+use crate::error::{Context as _, ChaosError};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(40);
 /// Publisher number in event IDs. The SDK publisher uses 0.

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use crate::record::{Load, EntryKind};
 use crate::scenario::{ScenarioResult, RunOptions, Harness};
-use crate::trouble::ChaosError;
-use crate::world::ClusterSpec;
+use crate::error::ChaosError;
+use crate::cluster::ClusterSpec;
 
 /// Time to detect the dead connection, fail to reach the origin and switch to another region.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(45);

@@ -12,15 +12,15 @@ use meridian_sdk::v1::GetTopologyRequest;
 use meridian_sdk::v1::cluster_service_client::ClusterServiceClient;
 use rand::seq::SliceRandom as _;
 
-use crate::laws::AcceptedLoss;
+use crate::invariants::AcceptedLoss;
 use crate::record::{Load, StoredEvent, EntryKind, read_node};
 use crate::scenario::quorum::US;
 use crate::scenario::raw::RawClient;
-use crate::scenario::stage::{PARTITIONS, STREAM};
+use crate::scenario::harness::{PARTITIONS, STREAM};
 use crate::scenario::{ScenarioResult, RunOptions, Harness};
 use crate::shell::run as shell;
-use crate::trouble::{Context as _, ChaosError};
-use crate::world::{ClusterSpec, CommandOutput};
+use crate::error::{Context as _, ChaosError};
+use crate::cluster::{ClusterSpec, CommandOutput};
 
 /// Number of the region's nodes that lose their disks.
 const LOST_DISKS: usize = 2;

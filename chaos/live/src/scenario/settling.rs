@@ -13,8 +13,8 @@ use crate::record::{Load, RecordingPublisher, Recorder, StoredEvent, EntryKind, 
 use crate::scenario::power::{SLOW_SYNC_DELAY, VOLUME_FILES};
 use crate::scenario::quorum::US;
 use crate::scenario::{ScenarioResult, RunOptions, Harness};
-use crate::trouble::{Context as _, ChaosError};
-use crate::world::{DiskKind, ClusterSpec};
+use crate::error::{Context as _, ChaosError};
+use crate::cluster::{DiskKind, ClusterSpec};
 
 /// Path patterns of the syncs during which the node crashes, in turn. `None` is a random point.
 const CRASH_POINTS: [Option<&str>; 4] = [Some("index/"), Some("volume/stock-"), Some(VOLUME_FILES), None];
@@ -101,7 +101,7 @@ impl TrimmedStream {
         harness.cluster.clients.run(async move {
             let settings =
                 StreamSettings { partitions: 2, retention_bytes: Some(RETENTION_BYTES), ..StreamSettings::default() };
-            let admin = crate::world::client(endpoints, WAIT_TIMEOUT)?.admin();
+            let admin = crate::cluster::client(endpoints, WAIT_TIMEOUT)?.admin();
             admin.create_stream(TRIMMED_STREAM, settings).await.context("creating a stream")
         })??;
         let recorder = Recorder::create(&harness.cluster.path("short.jsonl"))?;

@@ -8,10 +8,10 @@ use rustix::process::Signal;
 use crate::record::Load;
 use crate::scenario::quorum::three_node_spec;
 use crate::scenario::raw::RawClient;
-use crate::scenario::stage::PARTITIONS;
+use crate::scenario::harness::PARTITIONS;
 use crate::scenario::{ScenarioResult, RunOptions, Harness};
-use crate::trouble::ChaosError;
-use crate::world::DiskKind;
+use crate::error::ChaosError;
+use crate::cluster::DiskKind;
 
 const PAUSE_DURATION: Duration = Duration::from_secs(30);
 const SHORT_PAUSE_DURATION: Duration = Duration::from_secs(6);

@@ -5,8 +5,8 @@ use std::time::Duration;
 use crate::disk::PowerLoss;
 use crate::record::Load;
 use crate::scenario::{ScenarioResult, RunOptions, Harness};
-use crate::trouble::ChaosError;
-use crate::world::{DiskKind, ClusterSpec};
+use crate::error::ChaosError;
+use crate::cluster::{DiskKind, ClusterSpec};
 
 /// Paths whose syncs fail: the event log and the catalog's log.
 const SYNC_PATTERNS: [&str; 2] = ["volume/volume-", "catalog/"];

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use crate::record::Load;
 use crate::scenario::{ScenarioResult, RunOptions, Harness};
-use crate::trouble::ChaosError;
-use crate::world::ClusterSpec;
+use crate::error::ChaosError;
+use crate::cluster::ClusterSpec;
 
 /// Stands in for an outage of an hour.
 const OUTAGE_DURATION: Duration = Duration::from_secs(90);

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use crate::record::Load;
 use crate::scenario::{ScenarioResult, RunOptions, Harness};
-use crate::trouble::{Context as _, ChaosError};
-use crate::world::ClusterSpec;
+use crate::error::{Context as _, ChaosError};
+use crate::cluster::ClusterSpec;
 
 /// Time for which the rejected node is watched to confirm that it does not serve.
 const OBSERVE_DURATION: Duration = Duration::from_secs(12);

@@ -4,10 +4,10 @@
 //! direction has a [`LinkProfile`], which can change at any time. Packets in one direction are never reordered, and
 //! only the profile's queue and the in-flight packets are buffered.
 
-mod line;
+mod link;
 mod profile;
 mod relay;
 
-pub use line::{LinkStats, Link};
+pub use link::{LinkStats, Link};
 pub use profile::LinkProfile;
 pub use relay::Relay;

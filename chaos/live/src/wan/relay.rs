@@ -14,7 +14,7 @@ use rand::rngs::StdRng;
 use tun_rs::{DeviceBuilder, InterruptEvent, SyncDevice};
 
 use crate::net::{Namespaces, NetHost, in_namespace, region_of, route_wan};
-use crate::trouble::{Context as _, ChaosError};
+use crate::error::{Context as _, ChaosError};
 use crate::wan::{LinkStats, Link, LinkProfile};
 
 const DEVICE: &str = "wan0";

@@ -3,4 +3,4 @@
 mod disks;
 mod network;
 mod short;
-mod world;
+mod cluster;

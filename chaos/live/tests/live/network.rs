@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
 use meridian_chaos_live::net::{BlockMode, Firewall, Namespaces, NetHost, in_namespace};
-use meridian_chaos_live::trouble::ChaosError;
+use meridian_chaos_live::error::ChaosError;
 use meridian_chaos_live::wan::{LinkProfile, Relay};
 use meridian_chaos_live::{HostLock, or_skip, print_line};
 

@@ -6,8 +6,8 @@ use meridian_chaos_live::disk::PowerLoss;
 use meridian_chaos_live::record::Load;
 use meridian_chaos_live::runner::{RunStatus, run_once};
 use meridian_chaos_live::scenario::{RunOptions, Harness, all};
-use meridian_chaos_live::trouble::ChaosError;
-use meridian_chaos_live::world::{DiskKind, ClusterSpec};
+use meridian_chaos_live::error::ChaosError;
+use meridian_chaos_live::cluster::{DiskKind, ClusterSpec};
 use meridian_chaos_live::{or_skip, print_line};
 use rand::RngExt as _;
 

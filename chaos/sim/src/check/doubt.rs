@@ -7,7 +7,7 @@ use meridian_storage::Frame;
 use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId};
 
 use super::stored::StoredLog;
-use super::truth::ReferenceLog;
+use super::reference::ReferenceLog;
 
 /// The state of a shard as a process recovered it.
 #[derive(Clone, Copy, Debug)]

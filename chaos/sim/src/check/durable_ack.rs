@@ -9,7 +9,7 @@ use meridian_storage::{Chain, Frame};
 use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId};
 
 use super::stored::StoredLog;
-use super::truth::ReferenceLog;
+use super::reference::ReferenceLog;
 
 /// Tracks acknowledged publishes.
 #[derive(Debug, Default)]

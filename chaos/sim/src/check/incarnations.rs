@@ -7,7 +7,7 @@ use meridian_batch::{BatchView, Producer};
 use meridian_storage::FrameKind;
 use meridian_types::{Partition, ProducerEpoch, ProducerId, RegionId, Seq, ShardId};
 
-use super::truth::ReferenceLog;
+use super::reference::ReferenceLog;
 
 /// Checks, after recovery, that the shard's final `end` covers everything that a survivor had applied.
 pub fn check_survived(shard: ShardId, survivor_applied: Seq, end: Seq) -> Result<(), String> {

@@ -3,27 +3,27 @@
 //! Each checker observes events as they happen and returns an error for a violation. The first violation ends the
 //! history.
 
-pub(crate) mod committed_leaves;
+pub(crate) mod committed_visible;
 pub(crate) mod cursors;
 pub(crate) mod doubt;
 pub(crate) mod durable_ack;
 pub(crate) mod durable_marks;
 pub(crate) mod handled;
-pub(crate) mod hlc_rises;
+pub(crate) mod monotonic_hlc;
 pub(crate) mod holders;
 pub(crate) mod incarnations;
-pub(crate) mod kept;
-pub(crate) mod kept_rows;
+pub(crate) mod retention;
+pub(crate) mod rows;
 pub(crate) mod liveness;
 pub(crate) mod marks;
-pub(crate) mod no_hole_no_twin;
+pub(crate) mod contiguity;
 pub(crate) mod one_writer;
 pub(crate) mod promises;
 pub(crate) mod reads;
 pub(crate) mod same_bytes;
 pub(crate) mod settled;
 pub(crate) mod stored;
-pub(crate) mod truth;
+pub(crate) mod reference;
 
 use std::fmt;
 
@@ -116,14 +116,14 @@ pub struct Violation {
 /// All checkers of a history.
 #[derive(Default)]
 pub(crate) struct Checkers {
-    pub reference: truth::ReferenceLog,
+    pub reference: reference::ReferenceLog,
     pub one_writer: one_writer::OneWriter,
     pub durable_ack: durable_ack::DurableAck,
-    pub contiguity: no_hole_no_twin::ContiguityChecker,
-    pub retention: kept::RetentionChecker,
-    pub rows: kept_rows::RowChecker,
+    pub contiguity: contiguity::ContiguityChecker,
+    pub retention: retention::RetentionChecker,
+    pub rows: rows::RowChecker,
     pub cursors: cursors::Cursors,
-    pub hlc: hlc_rises::MonotonicHlc,
+    pub hlc: monotonic_hlc::MonotonicHlc,
     pub durable_marks: durable_marks::DurableMarks,
     pub violation: Option<Violation>,
 }

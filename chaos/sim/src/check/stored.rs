@@ -4,7 +4,7 @@
 use meridian_storage::{Chain, Entry, Frame, FrameKind};
 use meridian_types::{LeaderEpoch, LogEnd, NodeId, Seq, ShardId};
 
-use super::truth::ReferenceLog;
+use super::reference::ReferenceLog;
 
 /// A model of a shard's log on one disk, built only from the synced volume entries.
 #[derive(Clone, Debug, Default)]

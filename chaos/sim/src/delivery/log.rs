@@ -10,7 +10,7 @@ use meridian_types::mutant::{self, Mutant};
 use rand::RngExt as _;
 use rand::seq::SliceRandom as _;
 
-use super::scene::Environment;
+use super::environment::Environment;
 
 /// A coordinator's log and the responses that wait for it.
 pub struct CoordinatorLog<A> {

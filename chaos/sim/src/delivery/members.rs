@@ -14,8 +14,8 @@ use meridian_types::{Cursor, Hlc, Partition, Timestamp};
 use rand::RngExt as _;
 
 use super::log::CoordinatorLog;
-use super::post::LossyNetwork;
-use super::scene::{STREAM, Environment, group_id, lanes_of};
+use super::network::LossyNetwork;
+use super::environment::{STREAM, Environment, group_id, lanes_of};
 use crate::check::Invariant;
 use crate::check::handled::HandledEvents;
 use crate::check::holders::Holders;

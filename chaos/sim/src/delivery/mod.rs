@@ -6,14 +6,14 @@
 
 mod log;
 mod members;
-mod post;
-mod scene;
+mod network;
+mod environment;
 mod workers;
 
 use rand::RngExt as _;
 
 use self::members::GroupSim;
-use self::scene::Environment;
+use self::environment::Environment;
 use self::workers::QueueSim;
 use crate::check::{Violation, Invariant};
 use crate::coverage::Coverage;

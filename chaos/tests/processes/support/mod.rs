@@ -1,7 +1,7 @@
 //! Code shared by the tests.
 
 pub mod airports;
-pub mod cable;
+pub mod peer_proxy;
 pub mod kafka;
 pub mod members;
 

@@ -10,7 +10,7 @@ use meridian_reads::context::NodeContext;
 use meridian_reads::reads::Reads;
 
 use crate::gap_holders::GapHolders;
-use crate::unreached_addresses::UnreachableAddresses;
+use crate::unreachable_addresses::UnreachableAddresses;
 
 #[derive(Default)]
 struct State {

@@ -8,7 +8,7 @@ use v1::ask_group_response::Answer;
 use crate::admin::Admin;
 use meridian_groups::export::export_group;
 use meridian_groups::group_service::{GroupApi, ResolvedGroup, unexpected_response};
-use meridian_groups::refusals::invalid;
+use meridian_groups::errors::invalid;
 
 /// Limits of one RestoreQueue request, which is applied under the queue's lock.
 const MAX_DONE_EVENTS: u64 = 1 << 20;

@@ -8,4 +8,4 @@ mod gap_holders;
 pub mod operate;
 pub mod read_server;
 pub mod streams;
-mod unreached_addresses;
+mod unreachable_addresses;

@@ -25,11 +25,11 @@ use meridian_reads::backlog::local_at_risk;
 use meridian_reads::digest_progress::DigestProgress;
 use meridian_reads::digests::parse_ranges;
 use meridian_reads::extents::extents_to_wire;
-use meridian_reads::kept_rows::{rows_to_wire, query_from_wire};
+use meridian_reads::state_rows::{rows_to_wire, query_from_wire};
 use meridian_reads::lane_index::local_lane_index;
 use meridian_reads::lane_read::{LaneBatch, fate_to_wire, read_with_permit};
 use meridian_reads::lane_watch::{NewEvents, LaneWatch};
-use meridian_reads::node_word::node_report;
+use meridian_reads::node_report::node_report;
 use meridian_transport::byte_budget::{ByteBudget, BytePermit};
 use meridian_transport::call_limits::MAX_MESSAGE_BYTES;
 

@@ -7,7 +7,7 @@
 
 mod assignment;
 pub mod backlog;
-pub mod census;
+pub mod compaction;
 pub mod colocation;
 pub mod departed;
 pub mod export;

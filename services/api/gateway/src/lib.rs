@@ -5,11 +5,11 @@
 
 pub mod admission;
 pub mod audit;
-pub mod browser_calls;
+pub mod grpc_web;
 pub mod catalog_changes;
 pub mod event_service;
 pub mod gateway;
-pub mod own_events;
+pub mod system_events;
 pub mod publish;
 pub mod quotas;
 pub mod subscribe;

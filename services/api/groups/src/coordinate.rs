@@ -8,7 +8,7 @@ mod inherit;
 mod protection;
 mod queue;
 mod scope;
-mod standing;
+mod failover;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,15 +29,15 @@ use parking_lot::Mutex;
 use v1::ask_group_request::Ask;
 use v1::ask_group_response::Answer;
 
-use super::ask::DELETED_TERM;
-use super::find::wait_applied;
-use super::queue::desk::QueueHandle;
-use super::refusals::{RETRY_AFTER, invalid, not_a_queue, not_a_consumer_group, not_found, not_persisted, not_leader};
+use super::routing::DELETED_TERM;
+use super::lookup::wait_applied;
+use super::queue::handle::QueueHandle;
+use super::errors::{RETRY_AFTER, invalid, not_a_queue, not_a_consumer_group, not_found, not_persisted, not_leader};
 use crate::kafka_membership::exchange;
 use crate::manager::GroupManager;
 use crate::queue::load::restore_queue;
 use crate::runtime::coordinator::{GroupCell, Coordinator, ActiveRegion, GroupState, QueueState};
-use crate::runtime::keeper::{CommitError, WriteTicket};
+use crate::runtime::row_writer::{CommitError, WriteTicket};
 
 /// Maximum number of members per group. Every membership change writes the full member list to the log.
 const MAX_MEMBERS: usize = 1000;
@@ -202,10 +202,10 @@ impl GroupCall<'_> {
         if record.stored.scope == i32::from(v1::GroupScope::Global) {
             let statuses = manager.query_group_statuses(&self.id, false).await;
             // Another region may have taken the group over while this one was down.
-            if let Some((other_region, _)) = standing::find_active_region(&statuses, v1::GroupScope::Global) {
+            if let Some((other_region, _)) = failover::find_active_region(&statuses, v1::GroupScope::Global) {
                 return Ok(Mutex::new(GroupState::new(None, term, ActiveRegion::Remote(other_region, Instant::now()))));
             }
-            stances = standing::region_stances(&statuses, &manager.local_node().region.to_string());
+            stances = failover::region_stances(&statuses, &manager.local_node().region.to_string());
         }
         let positions = manager.scan_prefix(self.id.positions_prefix(), record.shard).await?;
         let group = Group::from_rows(&record.stored, &positions, Instant::now());

@@ -8,7 +8,7 @@ use meridian_batch::{Limits, decode, outside_transaction};
 use meridian_coordination::export;
 use meridian_coordination::queue::key_hash;
 use meridian_coordination::queue::jobs::EventPosition;
-use meridian_coordination::queue::letters::{DeadLetterStream, parse_dead_letter};
+use meridian_coordination::queue::dead_letters::{DeadLetterStream, parse_dead_letter};
 use meridian_coordination::queue::rows::QueueLoader;
 use meridian_coordination::queue_settings::Settings;
 use meridian_coordination::stored::{GroupId, decode_group};
@@ -19,11 +19,11 @@ use meridian_types::{Cursor, Hlc, Lane, Offset, Partition, ShardId, shard_of_gro
 use meridian_wire::{ApiError, v1};
 use v1::group_state_page::Part;
 
-use super::find::GroupRecord;
-use super::refusals::not_found;
+use super::lookup::GroupRecord;
+use super::errors::not_found;
 use crate::manager::GroupManager;
-use meridian_reads::anywhere::read_in_region;
-use meridian_reads::kept_rows::RowQuery;
+use meridian_reads::routed_read::read_in_region;
+use meridian_reads::state_rows::RowQuery;
 use meridian_reads::lane_read::{LaneBatch, damaged};
 
 /// Rows of a queue per page. A row of settled events expands to 60 KiB at most.

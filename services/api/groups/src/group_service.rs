@@ -18,12 +18,12 @@ use v1::ask_group_request::Ask;
 use v1::ask_group_response::Answer;
 use v1::group_start::From;
 
-use super::find::GroupRecord;
+use super::lookup::GroupRecord;
 use super::lag::replayed_and_skipped;
-use super::refusals::{parse_group_name, invalid};
+use super::errors::{parse_group_name, invalid};
 use crate::manager::GroupManager;
 use meridian_gateway::subscribe::latest::latest_cursor;
-use meridian_reads::kept_rows::RowQuery;
+use meridian_reads::state_rows::RowQuery;
 
 /// Maximum length of a member id, instance id or host name.
 const MAX_NAME_BYTES: usize = 255;

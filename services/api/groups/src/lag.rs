@@ -9,8 +9,8 @@ use meridian_types::{Cursor, Offset, Partition, Timestamp};
 use meridian_wire::{ApiError, v1};
 
 use crate::manager::GroupManager;
-use meridian_reads::anywhere::read_in_region;
-use meridian_reads::elsewhere::RemoteRange;
+use meridian_reads::routed_read::read_in_region;
+use meridian_reads::remote_ranges::RemoteRange;
 use meridian_reads::extents::Extent;
 use meridian_reads::lane_read::{LaneBatch, read_with_permit};
 

@@ -3,11 +3,11 @@
 //! Any node accepts a request and routes it to the group's coordinator, which is the leader of the shard that stores
 //! the group. A response never exposes state that is not committed to the log.
 
-pub mod ask;
+pub mod routing;
 mod coordinate;
 pub mod export;
-pub mod find;
-pub mod forget;
+pub mod lookup;
+pub mod compaction;
 pub mod group_service;
 mod kafka_membership;
 pub mod lag;
@@ -15,7 +15,7 @@ pub mod manager;
 pub mod protection;
 pub mod queue;
 pub mod queue_service;
-pub mod refusals;
+pub mod errors;
 pub mod runtime;
 mod share_groups;
 pub mod transaction_log;

@@ -9,7 +9,7 @@ use meridian_reads::reads::Reads;
 
 use crate::runtime::coordinator::Coordinators;
 use crate::runtime::last_stored::LatestHlcs;
-use crate::runtime::outlooks::CatchUpEstimator;
+use crate::runtime::catch_up::CatchUpEstimator;
 use crate::transaction_log::TransactionLog;
 
 struct State {

@@ -14,10 +14,10 @@ use meridian_metadata::catalog::{Catalog, StreamRow};
 use meridian_types::{RegionId, ShardId};
 use meridian_wire::{ApiError, Reason, v1};
 
-use super::find::GroupRecord;
+use super::lookup::GroupRecord;
 use crate::manager::GroupManager;
 use meridian_reads::gather::GATHER_TIMEOUT;
-use meridian_reads::kept_rows::RowQuery;
+use meridian_reads::state_rows::RowQuery;
 
 /// Number of group rows that fit into one message.
 const PAGE_ROWS: usize = 200;

@@ -18,11 +18,11 @@ use v1::ask_group_response::Answer;
 use v1::group_start::From;
 
 use super::group_service::{GroupApi, ResolvedGroup, unexpected_response};
-use super::refusals::{RETRY_AFTER, invalid};
+use super::errors::{RETRY_AFTER, invalid};
 use crate::manager::GroupManager;
 use crate::queue::exposure::exposes_dead_letters;
 use meridian_gateway::gateway::quota_table::limit::FETCH_LIMITS;
-use meridian_gateway::quotas::counting::meter_read;
+use meridian_gateway::quotas::accounting::meter_read;
 
 /// Maximum number of events that one request leases or settles.
 const MAX_EVENTS: usize = 1000;

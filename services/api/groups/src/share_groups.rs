@@ -7,7 +7,7 @@ use meridian_metadata::catalog::{Change, Outcome};
 use meridian_types::StreamName;
 use meridian_wire::{ApiError, Reason, v1};
 
-use crate::refusals::invalid;
+use crate::errors::invalid;
 
 /// Serves `PutShareGroupSettings`.
 pub(crate) async fn put_settings(

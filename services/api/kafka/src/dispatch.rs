@@ -5,7 +5,7 @@ use bytes::{Bytes, BytesMut};
 use kafka_protocol::messages::ApiKey;
 use kafka_protocol::protocol::{Decodable, Encodable};
 
-use crate::bus::Caller;
+use crate::backend::Caller;
 use crate::messages::{CodecError, encode_response, codec_error, read};
 use crate::session::Session;
 use crate::share_v2::{downgrade_request, codec_version, with_lease};

@@ -17,7 +17,7 @@ use meridian_wire::{ApiError, Message, Reason, Rpc, v1};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::bus::{
+use crate::backend::{
     Broker, Backend, Caller, Extent, Direction, ReadResult, StreamNames, Peer, PublishRequest, PublishResult, Credentials, ViewKey, StreamView,
     TopicRules, ReadRequest, ClusterInfo, WriterRegion,
 };

@@ -3,7 +3,7 @@
 //! Requests become [`Backend`] calls on behalf of the authenticated client. Batches pass through unchanged unless their
 //! topic sets a codec. This crate does not know where events are stored and leaves all authorization to the backend.
 
-mod bus;
+mod backend;
 mod coordinator;
 mod dispatch;
 mod fetch;
@@ -15,7 +15,7 @@ mod listener;
 mod messages;
 mod produce;
 mod produce_request;
-mod refusals;
+mod error_codes;
 mod session;
 mod share_v2;
 mod topic;
@@ -26,7 +26,7 @@ mod versions;
 #[cfg(test)]
 mod fake;
 
-pub use bus::{
+pub use backend::{
     Broker, Backend, Caller, Extent, Direction, ReadResult, StreamNames, Peer, PublishRequest, PublishResult, Credentials, ViewKey, StreamView,
     TopicRules, ReadRequest, ClusterInfo, WriterRegion,
 };

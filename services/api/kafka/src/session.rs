@@ -10,7 +10,7 @@ use std::sync::Arc;
 use kafka_protocol::protocol::StrBytes;
 use parking_lot::Mutex;
 
-use crate::bus::Caller;
+use crate::backend::Caller;
 use crate::coordinator::GroupRegistry;
 use crate::coordinator::share::ConnectionSessions;
 use crate::fetch_sessions::FetchSessions;

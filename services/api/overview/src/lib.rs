@@ -2,22 +2,22 @@
 //!
 //! Stale data is marked as such and unknown data is omitted. This module makes no calls and reads no clock.
 
-mod arrivals;
+mod ingest_rate;
 mod disk;
-mod ear;
+mod status_cache;
 mod history;
 mod links;
-mod region_word;
+mod region_status;
 mod stalls;
 mod view;
 
-pub use arrivals::{IngestSamples, sum_ingest_rates};
+pub use ingest_rate::{IngestSamples, sum_ingest_rates};
 pub use disk::DiskSamples;
 pub use disk::DiskUsage;
-pub use ear::{RegionStatusCache, StatusQuery};
+pub use status_cache::{RegionStatusCache, StatusQuery};
 pub use history::{RegionHistory, SAMPLE_INTERVAL_MS, HISTORY_RETENTION_MS};
 pub use links::merge_links;
 pub use links::{merge_lag_reports, is_backlog_known};
-pub use region_word::RegionStatusParts;
+pub use region_status::RegionStatusParts;
 pub use stalls::{STALLED_AFTER, StallTracker, review_skip};
 pub use view::{RegionReport, build_overview};

@@ -2,10 +2,10 @@
 //!
 //! The caller passes in the time and the other nodes' reported debt. This crate never reads a clock or takes a lock.
 
-mod places;
+mod connection_limit;
 mod rate;
 mod share;
 
-pub use places::{ConnectionLimiter, ConnectionPermit, node_connection_limit};
+pub use connection_limit::{ConnectionLimiter, ConnectionPermit, node_connection_limit};
 pub use rate::{UsageMark, RateExceeded, RefillClock, RateCounter};
 pub use share::{BURST_WINDOW, RateShare, REPORT_INTERVAL, REPORT_TTL};

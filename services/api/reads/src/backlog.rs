@@ -10,7 +10,7 @@ use meridian_types::{RegionName, Seq, ShardId, Timestamp};
 use meridian_wire::{ApiError, v1};
 
 use crate::loss::{Missing, potential_loss};
-use crate::own_replicas::run_blocking;
+use crate::local_replicas::run_blocking;
 use crate::reads::Reads;
 
 /// Size and maximum number of the reads that search for a shard's next event.

@@ -17,7 +17,7 @@ use meridian_wire::{ApiError, Reason};
 use tokio::sync::watch;
 
 use crate::erased_arc::ErasedArc;
-use crate::surroundings::NodeInfo;
+use crate::node_info::NodeInfo;
 
 /// The components that the node starts before its API services.
 pub struct NodeComponents {

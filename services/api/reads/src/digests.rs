@@ -11,7 +11,7 @@ use meridian_wire::{ApiError, Reason, v1};
 
 use crate::digest_progress::DigestProgress;
 use crate::gather::{Gathered, GATHER_TIMEOUT};
-use crate::own_replicas::read_error;
+use crate::local_replicas::read_error;
 use crate::reads::Reads;
 
 /// Memory that is reserved for a call, and for each of its lanes.

@@ -3,7 +3,7 @@
 use meridian_storage::index::TransactionStatus;
 use meridian_types::{Offset, RegionName};
 
-use crate::elsewhere::RemoteRange;
+use crate::remote_ranges::RemoteRange;
 use crate::lane_read::LaneBatch;
 
 /// How a reader treats transactions and gaps.

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use meridian_types::{Lane, Offset, ProducerId, Timestamp};
 use meridian_wire::{ApiError, v1};
 
-use crate::own_replicas::run_blocking;
+use crate::local_replicas::run_blocking;
 use crate::reads::Reads;
 
 /// Maximum number of producers listed for a lane, excluding those with an open transaction.

@@ -12,8 +12,8 @@ use meridian_types::{Lane, Offset, StreamId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::anywhere::read_in_region;
-use crate::elsewhere::RemoteRanges;
+use crate::routed_read::read_in_region;
+use crate::remote_ranges::RemoteRanges;
 use crate::gap_search::{Fallback, GapSearch, LocalGap, ReadMode, split_at_gap};
 use crate::lane_read::{LaneBatch, LaneRead, read_with_permit};
 use crate::peers::PeerError;

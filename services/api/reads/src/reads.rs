@@ -10,8 +10,8 @@ use crate::context::NodeContext;
 use crate::erased_arc::ErasedArc;
 use crate::origin_ends_cache::OriginEndsCache;
 use crate::shard_ages::ShardAges;
-use crate::silent_nodes::UnreachableNodes;
-use crate::world_notes::OverviewState;
+use crate::unreachable_nodes::UnreachableNodes;
+use crate::overview_state::OverviewState;
 
 /// Memory for lanes that are being digested, over all calls: a little more than one full pass.
 const DIGEST_LANE_BYTES: u64 = 32 << 20;

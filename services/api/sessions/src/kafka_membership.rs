@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use v1::ask_group_request::Ask;
 use v1::ask_group_response::Answer;
 
-use super::guest::ProtocolSession;
+use super::session::ProtocolSession;
 
 /// Limits the wait for a shard that has lost its majority.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);

@@ -6,7 +6,7 @@ use meridian_reads::lane_index::local_lane_index;
 use meridian_types::{Lane, Offset, Timestamp};
 use meridian_wire::{ApiError, v1};
 
-use crate::guest::ProtocolSession;
+use crate::session::ProtocolSession;
 
 impl ProtocolSession {
     /// Returns a lower bound for the offset of the first batch with a timestamp of at least `time`, or without `time`

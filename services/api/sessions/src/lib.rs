@@ -4,16 +4,16 @@
 //! These clients pass the same authentication, authorization and memory budgets as native clients, and get the same
 //! results.
 
-pub mod arrivals;
-pub mod guest;
+pub mod accept;
+pub mod session;
 mod kafka_membership;
 mod lane_index;
 pub mod publish;
 pub mod quotas;
 pub mod read;
-pub mod transact;
+pub mod transactions;
 
-pub use arrivals::{AcceptedConnection, handshakes};
-pub use guest::{ProtocolSession, ProtocolSessions};
+pub use accept::{AcceptedConnection, handshakes};
+pub use session::{ProtocolSession, ProtocolSessions};
 pub use quotas::Traffic;
 pub use read::{FetchedLane, LaneExtent, LaneFetch};

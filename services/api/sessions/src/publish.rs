@@ -8,7 +8,7 @@ use meridian_types::{Offset, Partition, StreamId};
 use meridian_wire::{ApiError, Reason};
 use tokio::time::Instant;
 
-use super::guest::ProtocolSession;
+use super::session::ProtocolSession;
 use meridian_gateway::publish::batch::{AckPolicy, BatchMemory, CheckedBatch, BatchSource};
 use meridian_transport::byte_budget::BytePermit;
 use meridian_transport::call_limits::BATCH_OVERHEAD_BYTES;

@@ -6,11 +6,11 @@ use std::time::Duration;
 use meridian_types::{StreamId, TenantId};
 use meridian_wire::Reason;
 
-use super::guest::ProtocolSession;
+use super::session::ProtocolSession;
 use meridian_gateway::gateway::quota_table::account::CallerQuotas;
 use meridian_gateway::gateway::quota_table::limit::{FETCH_LIMITS, LimitKind, PUBLISH_LIMITS};
-use meridian_gateway::quotas::counting::meter_read;
-use meridian_gateway::quotas::holding::MAX_THROTTLE;
+use meridian_gateway::quotas::accounting::meter_read;
+use meridian_gateway::quotas::throttle::MAX_THROTTLE;
 
 /// Delay before the next check for a session that is far over a rate quota or over the connection quota.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);

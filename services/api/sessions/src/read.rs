@@ -17,20 +17,20 @@ use meridian_types::{Lane, Offset, Partition, Seq, ShardId, StreamId, Timestamp}
 use meridian_wire::v1::stalled_transaction::State;
 use meridian_wire::{ApiError, Reason};
 
-use super::guest::ProtocolSession;
+use super::session::ProtocolSession;
 use meridian_gateway::Gateway;
 use meridian_gateway::gateway::quota_table::limit::FETCH_LIMITS;
-use meridian_gateway::quotas::holding::MAX_THROTTLE;
-use meridian_gateway::subscribe::delivered::count_delivered;
-use meridian_reads::anywhere::read_in_region;
-use meridian_reads::elsewhere::MissingHistory;
+use meridian_gateway::quotas::throttle::MAX_THROTTLE;
+use meridian_gateway::subscribe::delivery_tracker::count_delivered;
+use meridian_reads::routed_read::read_in_region;
+use meridian_reads::remote_ranges::MissingHistory;
 use meridian_reads::extents::Extent;
 use meridian_reads::gap_search::{LocalGap, ReadMode};
 use meridian_reads::gather::Gathered;
 use meridian_reads::lane_read::{LaneBatch, damaged, read_with_permit};
 use meridian_reads::lane_reader::LaneReader;
 use meridian_reads::lane_watch::{NewEvents, LaneWatch};
-use meridian_reads::own_replicas::run_blocking;
+use meridian_reads::local_replicas::run_blocking;
 use meridian_reads::peers::PeerError;
 use meridian_reads::read_source::ReadSource;
 

@@ -9,7 +9,7 @@ pub mod exchange;
 pub mod listener;
 pub mod metering;
 pub mod metrics;
-mod misdirected;
+mod kafka_detector;
 pub mod pages;
 mod receive_buffer;
 mod request_body;

@@ -17,7 +17,7 @@ use tower::Service;
 
 use crate::connections::{Connection, NewConnection};
 use crate::exchange::serve_request;
-use crate::misdirected::KafkaClientDetector;
+use crate::kafka_detector::KafkaClientDetector;
 
 /// A connection that is idle for this long is pinged.
 const PING_INTERVAL: Duration = Duration::from_secs(15);

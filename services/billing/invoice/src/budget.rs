@@ -8,7 +8,7 @@ use meridian_wire::{ApiError, v1};
 use crate::account::{Account, TenantUsage};
 use crate::line::Line;
 use crate::month;
-use crate::past::PriorMonths;
+use crate::prior_months::PriorMonths;
 
 /// Alert thresholds, in percent, for a budget that specifies none.
 const DEFAULT_THRESHOLDS: [u32; 2] = [80, 100];

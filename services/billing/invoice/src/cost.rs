@@ -13,7 +13,7 @@ use crate::credit_note::remaining_lines;
 use crate::draft;
 use crate::line::{Line, LineSubject, parse_field};
 use crate::paging::Page;
-use crate::past;
+use crate::prior_months;
 
 const DIMENSIONS: &str = "organisation, tenant, stream, region, principal, meter, day";
 
@@ -154,7 +154,7 @@ fn late_cost_notes(account: &Account, month: Month) -> Vec<String> {
     }
     let billing_note =
         if account.is_deleted() { "will never be billed" } else { "will be billed on the next invoice" };
-    match past::unbilled_amounts(account, last.next(), |owed_month| owed_month == month) {
+    match prior_months::unbilled_amounts(account, last.next(), |owed_month| owed_month == month) {
         Ok(owed) => owed.into_iter().for_each(|(currency, amount)| add_note(currency, amount, billing_note)),
         Err(error) => notes
             .push(format!("{name}: cannot price the late usage for sealed month {month}: {}", error.message)),

@@ -11,7 +11,7 @@ use meridian_wire::{ApiError, Reason, v1};
 
 use crate::account::{self, Account};
 use crate::document::{self, seal};
-use crate::left::MonthBalances;
+use crate::balances::MonthBalances;
 use crate::line::{Line, Share, amount, parse_field};
 
 const MAX_REASON_CHARS: usize = 1_000;

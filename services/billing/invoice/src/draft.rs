@@ -8,7 +8,7 @@ use meridian_wire::{ApiError, Reason, v1};
 
 use crate::account::{self, Account};
 use crate::line::Line;
-use crate::past::{self, PriorMonths};
+use crate::prior_months::{self, PriorMonths};
 use crate::{document, month};
 
 /// Returns the invoice as it would be sealed now: the month's lines, then adjustments for billed months.
@@ -150,7 +150,7 @@ pub fn unbilled_months(ledger: &Ledger, organisation_id: u64, current_month: Mon
     let (last, mut months) = (current_month.max(month), Vec::new());
     // Removing an organisation's rate card does not cancel what it owes.
     if account.prices(month).is_err()
-        && past::unbilled_amounts(&account, month, |_| true).is_ok_and(|owed| !owed.is_empty())
+        && prior_months::unbilled_amounts(&account, month, |_| true).is_ok_and(|owed| !owed.is_empty())
     {
         return vec![month];
     }

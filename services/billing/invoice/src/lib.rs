@@ -11,12 +11,12 @@ mod document;
 mod draft;
 mod explain;
 mod files;
-mod left;
+mod balances;
 mod line;
 mod month;
 mod opening_balance;
 mod paging;
-mod past;
+mod prior_months;
 mod reconcile;
 mod replay;
 

@@ -11,7 +11,7 @@ use crate::account::{Account, sum};
 use crate::document::digest;
 use crate::line::Line;
 use crate::month;
-use crate::past::{self, PriorMonths};
+use crate::prior_months::{self, PriorMonths};
 
 const CHECK: &str = "invoices";
 /// The maximum number of differences in a response.
@@ -65,7 +65,7 @@ fn compare(
 ) -> Result<(), ApiError> {
     let (used, last_billed) = (account.usage(month), account.last_billed().filter(|last| month <= *last));
     let lines: Result<Vec<Line>, ApiError> = match last_billed {
-        Some(_) => past::billed_lines(account)
+        Some(_) => prior_months::billed_lines(account)
             .map(|mut all| all.remove(&month).unwrap_or_default().into_values().collect()),
         None if account.card_name(month).is_none() => return Ok(()),
         None => account.prices(month).and_then(|prices| {

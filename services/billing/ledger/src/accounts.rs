@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use meridian_rating::{Counted, Day, Meter, Month};
 use meridian_types::{TenantId, Timestamp};
 
-use crate::booked::{UsageAdded, Adjustment, AdjustmentReason, LedgerEvent, FramePosition, SealedUsage, UsageSource, Watcher};
+use crate::events::{UsageAdded, Adjustment, AdjustmentReason, LedgerEvent, FramePosition, SealedUsage, UsageSource, Watcher};
 use crate::id_map::IdMap;
 use crate::posting::{Posting, merge_rows};
 use crate::sums::{Flow, Level, LevelChanges, UsageSums, entry, to_signed};

@@ -5,11 +5,11 @@
 //! depends only on its cut. See docs/internals/metering.md for the reasons.
 
 mod accounts;
-mod booked;
-mod books;
+mod events;
+mod ledger;
 mod boots;
-mod clerk;
-mod copies;
+mod usage_writer;
+mod mirror_check;
 mod differences;
 mod facts;
 mod gateway_check;
@@ -17,7 +17,7 @@ mod id_map;
 mod lane;
 mod organisations;
 mod posting;
-mod present;
+mod region_clock;
 mod query;
 mod reader;
 mod reconcile;
@@ -27,9 +27,9 @@ mod streams;
 mod sums;
 mod time;
 
-pub use booked::{UsageAdded, Adjustment, AdjustmentReason, LedgerEvent, FramePosition, SealedUsage, UsageSource};
-pub use books::{Ledger, DailyUsage, DetailedUsage, OutOfOrderError};
-pub use clerk::{UsageWriter, UsageWriterView};
+pub use events::{UsageAdded, Adjustment, AdjustmentReason, LedgerEvent, FramePosition, SealedUsage, UsageSource};
+pub use ledger::{Ledger, DailyUsage, DetailedUsage, OutOfOrderError};
+pub use usage_writer::{UsageWriter, UsageWriterView};
 pub use facts::{CardVersion, Facts};
 pub use organisations::OrganisationHistory;
 pub use reader::Reader;

@@ -5,7 +5,7 @@ use std::ops::AddAssign;
 use meridian_rating::{Counted, Day};
 use meridian_types::{StreamId, TenantId, Timestamp};
 
-use crate::booked::{UsageAdded, AdjustmentReason, LedgerEvent, FramePosition, UsageSource, Watcher};
+use crate::events::{UsageAdded, AdjustmentReason, LedgerEvent, FramePosition, UsageSource, Watcher};
 use crate::sums::{Flow, Level};
 use crate::time::{MAX_CLOCK_JUMP_MS, after};
 

@@ -10,7 +10,7 @@ use meridian_rating::{Counted, Day, Meter, Month};
 use meridian_types::{RegionId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
 
-use crate::books::Ledger;
+use crate::ledger::Ledger;
 use crate::facts::Facts;
 
 const DEFAULT_PAGE_ROWS: u32 = 1_000;

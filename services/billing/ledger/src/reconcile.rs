@@ -7,8 +7,8 @@ use meridian_rating::{Counted, Month};
 use meridian_types::{RegionId, Timestamp};
 use meridian_wire::v1;
 
-use crate::books::Ledger;
-use crate::copies;
+use crate::ledger::Ledger;
+use crate::mirror_check;
 use crate::differences::{Check, Difference};
 
 const MAX_DIFFERENCES: usize = 1_000;
@@ -64,7 +64,7 @@ impl Ledger {
                 |difference: Difference| emit(id, Difference { at: difference.at.max(metering_start), ..difference });
             region.differences.iter().cloned().for_each(&mut emit);
             region.boots.report_differences(region.now(), region.watermark(), &mut emit);
-            copies::compare(&self.regions, region, self.facts(), &mut emit);
+            mirror_check::compare(&self.regions, region, self.facts(), &mut emit);
         }
     }
 

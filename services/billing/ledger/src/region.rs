@@ -9,12 +9,12 @@ use meridian_types::{Incarnation, NodeId, RegionId, Seq, ShardId, ShardNo, Tenan
 use meridian_wire::v1;
 
 use crate::accounts::Accounts;
-use crate::booked::{AdjustmentReason, LedgerEvent, FramePosition, Watcher};
+use crate::events::{AdjustmentReason, LedgerEvent, FramePosition, Watcher};
 use crate::boots::{Arrival, Boots};
 use crate::differences::{Check, Difference, Differences};
 use crate::gateway_check::{Exemption, GatewayCheck};
 use crate::posting::{Timing, Posting};
-use crate::present::{ClockVerdict, RegionClock};
+use crate::region_clock::{ClockVerdict, RegionClock};
 use crate::streams::{ShardScan, Streams};
 use crate::time::{MAX_CLOCK_LEAD_MS, DAY, MAX_CLOCK_JUMP_MS, Windows, after, frame_time, format_utc};
 

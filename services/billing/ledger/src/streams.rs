@@ -11,7 +11,7 @@ use meridian_types::{
 };
 use meridian_wire::v1;
 
-use crate::booked::UsageSource;
+use crate::events::UsageSource;
 use crate::differences::Differences;
 use crate::gateway_check::{Balance, Round};
 use crate::id_map::IdMap;

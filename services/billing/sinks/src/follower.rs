@@ -10,16 +10,16 @@ use meridian_rating::Day;
 use meridian_types::{Clock as _, Offset, Origin, SystemClock};
 use tokio::time::sleep;
 
-use crate::carrier::{Deliverer, RoundError};
+use crate::delivery::{Deliverer, RoundError};
 use crate::error::SinkError;
-use crate::names::FactsReader;
+use crate::facts_reader::FactsReader;
 use crate::position::{LanePosition, RestoreRepair, Position};
 use crate::record::{Entry, Record, UsageEntry};
-use crate::refused::{DeferredRecord, RetryFile};
+use crate::retry_file::{DeferredRecord, RetryFile};
 use crate::restore;
 use crate::retry::SinkEvent;
 use crate::source::{StreamExtent, Source, read_chunk};
-use crate::verdict::Eligibility;
+use crate::outcome::Eligibility;
 
 /// The maximum number of records processed between position writes, including those that need no request.
 const MAX_RECORDS_PER_STEP: usize = 1000;

@@ -5,29 +5,29 @@
 //! aside. Backlogs are not buffered in memory, sinks never block each other, and secrets are never printed. See
 //! docs/billing/sinks.md.
 
-mod carrier;
+mod delivery;
 mod config;
 mod error;
-mod fold;
+mod ledger;
 mod follower;
 mod http;
-mod names;
+mod facts_reader;
 mod position;
 mod postgres;
 mod receiver;
 mod record;
-mod refused;
+mod retry_file;
 mod restore;
 mod retry;
 mod run;
 mod secret;
 mod source;
 mod state;
-mod verdict;
+mod outcome;
 
 pub use config::Config;
 pub use error::SinkError;
-pub use fold::build_ledger;
+pub use ledger::build_ledger;
 pub use retry::{SinkEvent, RunOptions};
 pub use run::{CheckResult, SinkStatus, check, run, status};
 pub use source::{StreamExtent, Source};

@@ -7,7 +7,7 @@ use crate::http::HttpReceiver;
 use crate::position::Position;
 use crate::postgres::Postgres;
 use crate::record::Record;
-use crate::verdict::{Eligibility, DeliveryError};
+use crate::outcome::{Eligibility, DeliveryError};
 
 pub(crate) enum Receiver {
     Http(Box<HttpReceiver>),

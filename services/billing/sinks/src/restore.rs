@@ -10,7 +10,7 @@ use meridian_rating::{Day, Meter};
 use meridian_types::TenantId;
 
 use crate::error::SinkError;
-use crate::fold::build_ledger_to;
+use crate::ledger::build_ledger_to;
 use crate::position::{RestoreRepair, Position};
 use crate::record::UsageEntry;
 use crate::source::{StreamExtent, Source};

@@ -6,12 +6,12 @@ use futures::future::join_all;
 use meridian_types::Timestamp;
 use serde::Serialize;
 
-use crate::carrier::Deliverer;
+use crate::delivery::Deliverer;
 use crate::config::Config;
 use crate::error::SinkError;
 use crate::follower::Follower;
 use crate::receiver::Receiver;
-use crate::refused::RetryFile;
+use crate::retry_file::RetryFile;
 use crate::retry::{SinkEvent, RunOptions, Retry};
 use crate::source::{StreamExtent, Source, read_chunk};
 use crate::state::{State, StateFile, SinkFailure};

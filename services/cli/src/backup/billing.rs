@@ -1,8 +1,8 @@
 //! `meridian backup usage` and `meridian backup invoice`: usage and invoices computed from a backup, without a cluster.
 
 use meridian_backup::BackupError;
-use meridian_billing_cli::invoice::form::OutputArgs;
-use meridian_billing_cli::invoice::{page, which};
+use meridian_billing_cli::invoice::export::OutputArgs;
+use meridian_billing_cli::invoice::{page, selector};
 use meridian_billing_cli::usage::Query;
 use meridian_ledger::{Ledger, OutOfOrderError};
 use meridian_rating::Month;
@@ -42,7 +42,7 @@ pub struct Invoice {
     #[arg(long, value_name = "NUMBER")]
     backup: Option<u64>,
     #[command(flatten)]
-    which: which::InvoiceSelector,
+    which: selector::InvoiceSelector,
     #[command(flatten)]
     form: OutputArgs,
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use meridian_backup::{BackupInfo, KeepPolicy, PrunePlan};
 use meridian_terminal::exit::{Exit, Outcome};
 use meridian_terminal::output::Page;
-use meridian_terminal::{human, moment, output, question};
+use meridian_terminal::{human, timestamp, output, prompt};
 use serde_json::json;
 
 use super::{LocationOutputArgs, streams_json, to_failure};
@@ -41,16 +41,16 @@ pub async fn run(args: Args) -> Outcome {
     let keep = KeepPolicy { last: args.keep_last, within: args.keep_within };
     let pruning = meridian_backup::plan_prune(&location, keep).await.map_err(to_failure)?;
     let should_remove = !args.dry_run && !pruning.is_empty();
-    let should_prompt = should_remove && !args.yes && question::is_interactive();
+    let should_prompt = should_remove && !args.yes && prompt::is_interactive();
     if !args.of.json {
         output::text(render_plan(&pruning).text())?;
     } else if should_prompt {
         eprint!("{}", render_plan(&pruning).text());
     }
     if should_prompt {
-        question::confirm("Permanently delete the data listed above?")?;
+        prompt::confirm("Permanently delete the data listed above?")?;
     } else if should_remove && !args.yes {
-        question::abort_on_piped_no()?;
+        prompt::abort_on_piped_no()?;
     }
     if should_remove {
         meridian_backup::prune(&pruning).await.map_err(to_failure)?;
@@ -82,7 +82,7 @@ fn render_plan(pruning: &PrunePlan) -> Page {
     for BackupInfo { number, begun_at_ms, region, streams, events, is_complete, is_kept } in &pruning.backups {
         page.line(format_args!(
             "{number:>6}  {:<20}  {region:<12} {:>8} {:>14}  {}{}",
-            moment::format_utc(*begun_at_ms),
+            timestamp::format_utc(*begun_at_ms),
             human::count(*streams as u64),
             human::count(*events),
             if *is_kept { "keep" } else { "remove" },

@@ -9,11 +9,11 @@ use futures::FutureExt as _;
 use meridian_sdk::{GroupConsumer, GroupError, GroupItem, GroupOptions, GroupScope, v1};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::signals::Signals;
-use meridian_terminal::{near, output};
+use meridian_terminal::{suggest, output};
 use meridian_types::Cursor;
 use tokio::time::{Instant, sleep_until};
 
-use super::{Args, EndOffsets, Printer, held_up};
+use super::{Args, EndOffsets, Printer, open_transactions};
 use crate::transaction::reporting_stalls;
 
 /// Events printed within this interval may be delivered again after a crash.
@@ -34,19 +34,19 @@ pub async fn run(args: &Args, group: &str) -> Outcome {
     let end = match args.until_caught_up {
         true => {
             let latest = client.latest(&args.stream).await;
-            Some(near::for_stream(&client.admin(), &args.stream, latest).await?.cursor)
+            Some(suggest::for_stream(&client.admin(), &args.stream, latest).await?.cursor)
         }
         false => None,
     };
     let mut printer = Printer::new(client.clone(), args.with_metadata).await?;
     let signals = Signals::listen()?;
     let joined = client.group_consumer(&args.stream, group, options).await;
-    let mut consumer = near::for_stream(&client.admin(), &args.stream, joined).await?;
+    let mut consumer = suggest::for_stream(&client.admin(), &args.stream, joined).await?;
     let stalls = consumer.stalled_transactions();
     let reading =
         Box::pin(read(args, group, end.as_ref().map(EndOffsets::new), &mut consumer, &mut printer, &signals));
     let result =
-        held_up::with_reporting(&client, &args.stream, end.as_ref(), reporting_stalls(stalls, reading)).await;
+        open_transactions::with_reporting(&client, &args.stream, end.as_ref(), reporting_stalls(stalls, reading)).await;
     let outcome = match result {
         Ok(exit) => commit(&mut consumer, &mut printer).await.map(|()| exit),
         // Do not commit after a failure, so that possibly unread events are redelivered.

@@ -4,7 +4,7 @@ use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use meridian_sdk::v1::{Group, GroupScope};
 use meridian_sdk::{Admin, Reason, SdkError};
 use meridian_terminal::exit::Failure;
-use meridian_terminal::near::HasReason as _;
+use meridian_terminal::suggest::HasReason as _;
 use meridian_types::TenantName;
 
 use super::hcl::{Block, Document, Value};

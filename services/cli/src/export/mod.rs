@@ -10,7 +10,7 @@ use meridian_connect::target::ClusterTarget;
 use meridian_sdk::v1::RegionRetention;
 use meridian_sdk::{Admin, SdkError};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::{human, near, output};
+use meridian_terminal::{human, suggest, output};
 use meridian_types::TenantName;
 
 use self::billing::add_billing;
@@ -115,7 +115,7 @@ pub async fn run(args: Args) -> Outcome {
 async fn region_admin(args: &Args, name: &str, tenant: &TenantName) -> Result<Admin, Failure> {
     let regions = args.whom.tenant_regions(tenant.clone(), args.timeout).await?;
     let names: Vec<&str> = regions.iter().map(|region| region.name.as_str()).collect();
-    let unknown = near::unknown_region(name, &names);
+    let unknown = suggest::unknown_region(name, &names);
     regions.into_iter().find(|region| region.name == name).map(|region| region.admin).ok_or(unknown)
 }
 

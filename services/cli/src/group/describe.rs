@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use meridian_ingest::row::RegionNames;
+use meridian_ingest::event_json::RegionNames;
 use meridian_sdk::v1::{Group, GroupMember};
 use meridian_terminal::colour::Tone;
 use meridian_terminal::output::Page;
-use meridian_terminal::{human, moment};
+use meridian_terminal::{human, timestamp};
 use meridian_types::{Cursor, Origin};
 use serde::Serialize;
 
@@ -125,7 +125,7 @@ impl GroupView {
                 self.write_workers(&mut page);
             }
             None => {
-                let commit = self.committed_at_ms.map_or_else(|| "never".to_owned(), moment::format_utc);
+                let commit = self.committed_at_ms.map_or_else(|| "never".to_owned(), timestamp::format_utc);
                 page.line(format_args!(
                     "group:       {} of stream {} (tenant {})",
                     self.group, self.stream, self.tenant

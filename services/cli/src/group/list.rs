@@ -10,14 +10,14 @@ use meridian_connect::target::RegionClient;
 use meridian_sdk::Reason;
 use meridian_sdk::v1::{GroupScope, GroupSummary};
 use meridian_terminal::exit::{Exit, Outcome};
-use meridian_terminal::near::{self, HasReason as _};
-use meridian_terminal::{human, moment, output};
+use meridian_terminal::suggest::{self, HasReason as _};
+use meridian_terminal::{human, timestamp, output};
 use serde::Serialize;
 
 use super::lag::Lag;
-use super::which::ConnectionArgs;
+use super::selector::ConnectionArgs;
 use super::{GroupKind, scope_name};
-use crate::answers::{STRAGGLER_TIMEOUT, query_regions};
+use crate::fan_out::{STRAGGLER_TIMEOUT, query_regions};
 
 /// Maximum number of concurrent lag requests.
 const MAX_CONCURRENT_LOOKUPS: usize = 16;
@@ -71,7 +71,7 @@ pub async fn list(args: List, kind: GroupKind) -> Outcome {
     if let Some(stream) = &args.stream {
         // Check that the stream exists, since a mistyped name would also show no groups.
         let admin = target.any_region(*timeout)?.admin();
-        near::for_stream(&admin, stream, admin.get_stream(stream).await).await?;
+        suggest::for_stream(&admin, stream, admin.get_stream(stream).await).await?;
     }
     let regions = target.selected_regions(*timeout).await?;
     let responses = query_regions(&regions, STRAGGLER_TIMEOUT, |region| region.admin.list_groups(args.stream.as_deref()));
@@ -180,7 +180,7 @@ fn page(rows: &[GroupRow], with_lag: bool) -> output::Page {
         let rest = match row.lag {
             Some(lag) => lag_columns(&human::count(lag.events), &lag.age(), &lag.catch_up_time(), &dead),
             None if with_lag => lag_columns("?", "?", "?", "?"),
-            None => row.committed_at_ms.map_or_else(|| no_commit.to_owned(), moment::format_utc),
+            None => row.committed_at_ms.map_or_else(|| no_commit.to_owned(), timestamp::format_utc),
         };
         line(&row.stream, &row.group, kind, row.scope, &row.active_region, &members, &rest);
     }

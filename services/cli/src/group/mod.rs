@@ -7,13 +7,13 @@ mod list;
 mod queue;
 mod reset;
 mod update;
-mod which;
+mod selector;
 
 use clap::{Args, Subcommand};
 use meridian_sdk::{GroupScope, Reason, SdkError, StartFrom, v1};
 use meridian_terminal::exit::{Exit, Outcome};
-use meridian_terminal::near::{self, HasReason as _};
-use meridian_terminal::{output, question};
+use meridian_terminal::suggest::{self, HasReason as _};
+use meridian_terminal::{output, prompt};
 
 use self::describe::GroupView;
 use crate::consume::parse_from;
@@ -24,7 +24,7 @@ pub use self::list::{List, list};
 pub use self::queue::QueueSettingsView;
 pub use self::reset::{Reset, reset};
 pub use self::update::{Update, update};
-pub use self::which::{GroupKind, GroupSelector};
+pub use self::selector::{GroupKind, GroupSelector};
 
 /// Help text that lists the accepted forms of a stream position.
 pub const POSITION_HELP: &str = "start, end, a cursor, or a time (now, -5m, 2024-03-04, 2024-03-04T12:00:00Z, or Unix seconds or \
@@ -119,7 +119,7 @@ async fn create(args: Create) -> Outcome {
     let admin = args.which.admin()?;
     let GroupSelector { stream, group, .. } = &args.which;
     let result = admin.create_group(stream, group, args.from, args.scope.map(GroupScope::from)).await;
-    let (mut created, is_new) = near::for_stream(&admin, stream, result).await?;
+    let (mut created, is_new) = suggest::for_stream(&admin, stream, result).await?;
     if args.deletion_protection {
         args.which.protect_or_undo(&admin, GroupKind::Group, is_new).await?;
         created.deletion_protection = true;
@@ -164,19 +164,19 @@ pub async fn delete(args: Delete, kind: GroupKind) -> Outcome {
         args.ignore_not_found
             && matches!(error.reason(), Some(Reason::GroupNotFound | Reason::StreamNotFound))
     };
-    let should_prompt = !args.yes && question::is_interactive();
+    let should_prompt = !args.yes && prompt::is_interactive();
     if !args.yes && !should_prompt {
-        question::abort_on_piped_no()?;
+        prompt::abort_on_piped_no()?;
     }
     match admin.get_group(stream, group).await {
         // A group that does not exist needs no confirmation.
         Err(error) if is_ignored(&error) => {}
         result => {
-            let existing = near::for_group(&admin, stream, group, result).await?;
+            let existing = suggest::for_group(&admin, stream, group, result).await?;
             args.which.check_kind(kind, &existing, "delete")?;
             let consumers = if existing.queue.is_some() { "workers" } else { "members" };
             if should_prompt {
-                question::confirm(&format!(
+                prompt::confirm(&format!(
                     "delete {kind} {group} of stream {stream}? Its position will be lost, so new {consumers} \
                      will start over."
                 ))?;
@@ -186,7 +186,7 @@ pub async fn delete(args: Delete, kind: GroupKind) -> Outcome {
     match admin.delete_group(stream, group).await {
         Err(error) if is_ignored(&error) => eprintln!("{kind} {group} of stream {stream} does not exist"),
         result => {
-            near::for_group(&admin, stream, group, result).await?;
+            suggest::for_group(&admin, stream, group, result).await?;
             eprintln!("deleted {kind} {group} of stream {stream}");
         }
     }

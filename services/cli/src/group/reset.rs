@@ -5,7 +5,7 @@ use clap::Args;
 use meridian_sdk::StartFrom;
 use meridian_sdk::v1::ResetGroupResponse;
 use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::{human, near, output, question};
+use meridian_terminal::{human, suggest, output, prompt};
 use meridian_types::Cursor;
 use serde::Serialize;
 
@@ -50,7 +50,7 @@ pub async fn reset(args: Reset, kind: GroupKind) -> Outcome {
     let GroupSelector { stream, group, .. } = &args.which;
     args.which.check_kind(kind, &args.which.fetch(&admin).await?, "reset")?;
     let plan = admin.reset_group(stream, group, args.to, true).await;
-    let plan = near::for_group(&admin, stream, group, plan).await?;
+    let plan = suggest::for_group(&admin, stream, group, plan).await?;
     if !args.dry_run {
         confirm(&plan, &format!("{kind} {group}"), stream, args.yes)?;
         // Reset to the planned cursor, so that the result matches the report even if events or time have advanced.
@@ -58,7 +58,7 @@ pub async fn reset(args: Reset, kind: GroupKind) -> Outcome {
             Failure::input(format!("cannot reset the position: the node returned an invalid cursor ({error}); nothing was changed"))
         })?;
         let result = admin.reset_group(stream, group, StartFrom::Cursor(position), false).await;
-        near::for_group(&admin, stream, group, result).await?;
+        suggest::for_group(&admin, stream, group, result).await?;
     }
     if args.json {
         output::json(&ResetSummary {
@@ -94,11 +94,11 @@ fn confirm(plan: &ResetGroupResponse, group_label: &str, stream: &str, yes: bool
     if plan.skipped == 0 || yes {
         return Ok(());
     }
-    if !question::is_interactive() {
-        return question::abort_on_piped_no();
+    if !prompt::is_interactive() {
+        return prompt::abort_on_piped_no();
     }
     let skipped = human::events(plan.skipped);
-    question::confirm(&format!("{group_label} will permanently skip {skipped} of stream {stream}. Continue?"))
+    prompt::confirm(&format!("{group_label} will permanently skip {skipped} of stream {stream}. Continue?"))
 }
 
 fn describe_reset(plan: &ResetGroupResponse, is_dry_run: bool) -> String {

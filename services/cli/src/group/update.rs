@@ -2,7 +2,7 @@
 
 use clap::Args;
 use meridian_terminal::exit::{Exit, Outcome};
-use meridian_terminal::near;
+use meridian_terminal::suggest;
 
 use super::{GroupKind, GroupSelector};
 use crate::scope::Scope;
@@ -28,7 +28,7 @@ pub async fn update(args: Update, kind: GroupKind) -> Outcome {
     args.which.check_kind(kind, &args.which.fetch(&admin).await?, "update")?;
     if let Some(scope) = args.scope {
         let result = admin.set_group_scope(stream, group, scope.into()).await;
-        if near::for_group(&admin, stream, group, result).await? {
+        if suggest::for_group(&admin, stream, group, result).await? {
             eprintln!("{kind} {group} of stream {stream} is now global");
         } else {
             eprintln!("{kind} {group} of stream {stream} already has this scope");

@@ -10,7 +10,7 @@ use meridian_connect::target::Target;
 use meridian_import::{Selection, Import, ImportError, Pattern, ImportPlan, KafkaSettings, SkipOptions};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::signals::Signals;
-use meridian_terminal::{human, near};
+use meridian_terminal::{human, suggest};
 use meridian_types::StreamName;
 
 use self::report::Reporter;
@@ -163,7 +163,7 @@ fn to_failure(error: ImportError) -> Failure {
         ImportError::Consume(error) => return error.into(),
         ImportError::Publish(error) => return error.into(),
         ImportError::TopicNotFound { name, available } => {
-            let near = near::among(&name, available.iter().map(String::as_str));
+            let near = suggest::among(&name, available.iter().map(String::as_str));
             (
                 Exit::BadInput,
                 format!(

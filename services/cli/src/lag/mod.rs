@@ -1,7 +1,7 @@
 //! Implements `meridian lag`, which shows the lag of each mirror and the data that would be lost if a region failed
 //! now.
 
-mod look;
+mod report;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use meridian_terminal::output::Page;
 use meridian_terminal::{human, output};
 use serde_json::{Value, json};
 
-use self::look::{LinkRow, LagReport, RiskRow, build_report};
+use self::report::{LinkRow, LagReport, RiskRow, build_report};
 use crate::overview::OverviewClient;
 
 /// Time that one node gets to report on the whole cluster before each node is queried directly.

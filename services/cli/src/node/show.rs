@@ -7,7 +7,7 @@ use meridian_connect::names::{NodeNames, NodeArg};
 use meridian_connect::target::Target;
 use meridian_sdk::v1::{GetNodeResponse, NodeUsage};
 use meridian_terminal::exit::{Exit, Outcome};
-use meridian_terminal::{human, moment, output};
+use meridian_terminal::{human, timestamp, output};
 use meridian_types::{Clock as _, NodeId, SystemClock, Timestamp};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -90,7 +90,7 @@ impl NodeDetails {
             region: node.region,
             endpoint: node.endpoint,
             version: usage.map(|usage| usage.version.clone()),
-            started: read_usage(|usage| usage.started_at_ms).map(moment::format_utc),
+            started: read_usage(|usage| usage.started_at_ms).map(timestamp::format_utc),
             disk_bytes: read_usage(|usage| usage.disk_bytes),
             disk_free_bytes: read_usage(|usage| usage.disk_free_bytes),
             stored_bytes: read_usage(|usage| usage.stored_bytes),
@@ -103,7 +103,7 @@ impl NodeDetails {
         let mut text = format!("node {} of region {}: {}\n", names.label(self.node), self.region, self.state);
         text += &format!("endpoint  {}\n", self.endpoint);
         if let (Some(version), Some(started)) = (&self.version, &self.started) {
-            let uptime = moment::parse_absolute(started).map_or(0, |started| now.0.saturating_sub(started.0));
+            let uptime = timestamp::parse_absolute(started).map_or(0, |started| now.0.saturating_sub(started.0));
             let uptime = human::approx_time(Duration::from_millis(uptime));
             text += &format!("version   {version}, up {uptime} (since {started})\n");
         }

@@ -1,7 +1,7 @@
 //! Implements `meridian publish`, which publishes each event of a file exactly once and in order per key.
 
 mod progress;
-mod tally;
+mod stats;
 
 use std::io::{IsTerminal as _, stdin};
 use std::path::{Path, PathBuf};
@@ -14,13 +14,13 @@ use meridian_ingest::{InputError, InputFormat, Input, InputEvent, FieldNames, Re
 use meridian_sdk::{Client, Codec, Header, PublishError, Publisher, PublisherOptions, Reason, Trace};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::signals::Signals;
-use meridian_terminal::{human, near, output};
+use meridian_terminal::{human, suggest, output};
 use meridian_types::limits::{BATCH_BYTES, REGIONS_WITHIN};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 
 use self::progress::Progress;
-use self::tally::{PendingEvent, PublishStats, record_deliveries};
+use self::stats::{PendingEvent, PublishStats, record_deliveries};
 
 /// Advice for a region that accepts no events.
 const NO_MAJORITY_ADVICE: &str = "a region accepts events only while a majority of its nodes is running (see `meridian node list`). Start \
@@ -254,7 +254,7 @@ async fn open_publisher(
     let opening = client.publisher(&args.stream, options);
     tokio::select! {
         publisher = opening => {
-            let publisher = near::for_stream(&client.admin(), &args.stream, publisher).await;
+            let publisher = suggest::for_stream(&client.admin(), &args.stream, publisher).await;
             publisher.map(Ok).map_err(with_advice)
         }
         exit = signals.wait() => {

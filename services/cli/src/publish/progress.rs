@@ -10,7 +10,7 @@ use meridian_ingest::Input;
 use meridian_terminal::human;
 
 use super::NO_MAJORITY_ADVICE;
-use super::tally::PublishStats;
+use super::stats::PublishStats;
 
 const PLAIN_OUTPUT_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay before explaining that events are buffered until one has the requested field.

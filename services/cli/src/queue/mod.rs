@@ -1,7 +1,7 @@
 //! Implements `meridian queue`, which manages work queues. A queue is a kind of group, so `list`, `describe`, `reset`
 //! and `delete` reuse the `group` module.
 
-mod place;
+mod position;
 mod settings;
 mod why;
 mod work;
@@ -10,7 +10,7 @@ use clap::{Args, Subcommand};
 use meridian_sdk::StartFrom;
 use meridian_sdk::v1::{QueueSettings, RedriveResponse};
 use meridian_terminal::exit::{Exit, Outcome};
-use meridian_terminal::{human, near, output};
+use meridian_terminal::{human, suggest, output};
 use serde::Serialize;
 
 use self::settings::QueueSettingsArgs;
@@ -151,7 +151,7 @@ async fn create(args: Create) -> Outcome {
     let GroupSelector { stream, group: queue, .. } = &args.which;
     let requested = args.wanted.apply(QueueSettings::default());
     let result = admin.put_queue(stream, queue, requested, args.from).await;
-    let (settings, created) = near::for_stream(&admin, stream, result).await?;
+    let (settings, created) = suggest::for_stream(&admin, stream, result).await?;
     if let Some(scope) = args.scope {
         let result = admin.set_group_scope(stream, queue, scope.into()).await;
         if result.is_err() && created {
@@ -159,7 +159,7 @@ async fn create(args: Create) -> Outcome {
             // the one to report.
             let _ = admin.delete_group(stream, queue).await;
         }
-        near::for_group(&admin, stream, queue, result).await?;
+        suggest::for_group(&admin, stream, queue, result).await?;
     }
     if args.deletion_protection {
         args.which.protect_or_undo(&admin, GroupKind::Queue, created).await?;
@@ -175,7 +175,7 @@ async fn update(args: Update) -> Outcome {
     args.which.check_kind(GroupKind::Queue, &existing, "update")?;
     if let Some(scope) = args.scope {
         let result = admin.set_group_scope(stream, queue, scope.into()).await;
-        if near::for_group(&admin, stream, queue, result).await? {
+        if suggest::for_group(&admin, stream, queue, result).await? {
             eprintln!("queue {queue} of stream {stream} is now global");
         }
     }
@@ -187,7 +187,7 @@ async fn update(args: Update) -> Outcome {
     }
     // If the queue was deleted concurrently, this recreates it at the start of the stream.
     let result = admin.put_queue(stream, queue, args.wanted.apply(settings), StartFrom::Start).await;
-    let (settings, created) = near::for_stream(&admin, stream, result).await?;
+    let (settings, created) = suggest::for_stream(&admin, stream, result).await?;
     print(&QueueRow { stream, queue, created, settings: settings.into() }, "now has these settings:", args.json)
 }
 
@@ -209,7 +209,7 @@ async fn redrive(args: Redrive) -> Outcome {
     let admin = args.which.admin()?;
     let GroupSelector { stream, group: queue, .. } = &args.which;
     let result = admin.redrive(stream, queue, args.max.unwrap_or(0)).await;
-    let RedriveResponse { redriven, gone } = near::for_group(&admin, stream, queue, result).await?;
+    let RedriveResponse { redriven, gone } = suggest::for_group(&admin, stream, queue, result).await?;
     if args.json {
         output::json(&RedriveSummary { redriven, gone })?;
     } else {

@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use clap::Args;
-use meridian_ingest::row::RegionNames;
+use meridian_ingest::event_json::RegionNames;
 use meridian_sdk::v1::GetQueuedEventResponse;
 use meridian_sdk::v1::get_queued_event_response::State;
 use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::{human, moment, near, output};
+use meridian_terminal::{human, timestamp, suggest, output};
 use meridian_types::{Lane, Offset, StreamId};
 use serde::Serialize;
 
-use super::place::EventPosition;
+use super::position::EventPosition;
 use crate::group::GroupSelector;
 use crate::region_names::region_names;
 
@@ -69,11 +69,11 @@ struct EventStatus {
 pub async fn run(args: WhyArgs) -> Outcome {
     let admin = args.which.admin()?;
     let GroupSelector { stream, group: queue, .. } = &args.which;
-    let row = near::for_stream(&admin, stream, admin.get_stream(stream).await).await?;
+    let row = suggest::for_stream(&admin, stream, admin.get_stream(stream).await).await?;
     let regions = region_names(&admin).await?;
     let (lane, offset) = args.event.resolve(StreamId(row.id), &regions)?;
     let result = admin.queued_event(stream, queue, lane, offset).await;
-    let status = EventStatus::new(near::for_group(&admin, stream, queue, result).await?, &regions)?;
+    let status = EventStatus::new(suggest::for_group(&admin, stream, queue, result).await?, &regions)?;
     if args.json {
         output::json(&status)?;
     } else {
@@ -165,7 +165,7 @@ impl EventStatus {
 /// Formats a future time, such as `2026-01-02T03:04:05Z (in 12 s)`.
 fn format_deadline(ms: u64, now_ms: i64) -> String {
     let remaining_ms = ms.saturating_sub(u64::try_from(now_ms).unwrap_or_default());
-    format!("{} (in {})", moment::format_utc(ms), human::approx_time(Duration::from_millis(remaining_ms)))
+    format!("{} (in {})", timestamp::format_utc(ms), human::approx_time(Duration::from_millis(remaining_ms)))
 }
 
 #[cfg(test)]

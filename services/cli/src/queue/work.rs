@@ -12,11 +12,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::Args;
 use futures::future::join_all;
-use meridian_ingest::row::{EventRow, RegionNames};
+use meridian_ingest::event_json::{EventRow, RegionNames};
 use meridian_sdk::{Job, JobError, QueueWorker, SdkError, Stopper, WorkerOptions};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::signals::Signals;
-use meridian_terminal::{human, near};
+use meridian_terminal::{human, suggest};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use parking_lot::Mutex;
@@ -24,7 +24,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::Command;
 use tokio_util::sync::CancellationToken;
 
-use super::place::EventPosition;
+use super::position::EventPosition;
 use crate::group::GroupSelector;
 use crate::region_names::region_names;
 
@@ -112,7 +112,7 @@ pub async fn work(args: Work) -> Outcome {
     });
     let worker = || client.queue_worker(stream, queue, options.clone());
     for result in join_all((0..workers).map(|_| run_worker(worker(), Arc::clone(&runner)))).await {
-        near::for_stream(&admin, stream, result).await?;
+        suggest::for_stream(&admin, stream, result).await?;
     }
     match runner.fatal_error.get() {
         Some(reason) => Err(Failure::input(reason.clone())),

@@ -11,7 +11,7 @@ use meridian_connect::target::ClusterTarget;
 use meridian_sdk::v1::{self, GetLagResponse, GetTopologyResponse, ListShardsResponse};
 use meridian_sdk::{Client, ClientOptions};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::{human, near, output};
+use meridian_terminal::{human, suggest, output};
 use meridian_types::NodeId;
 use serde::Serialize;
 
@@ -158,7 +158,7 @@ async fn query_nodes(client: &Client, topology: &GetTopologyResponse, timeout: D
 fn build_plan(topology: &GetTopologyResponse, region: &str, lost: &[u32], node_info: &[NodeReport]) -> Result<RestorePlan, Failure> {
     let Some(row) = topology.regions.iter().find(|row| row.name == region) else {
         let names: Vec<&str> = topology.regions.iter().map(|row| row.name.as_str()).collect();
-        return Err(near::unknown_region(region, &names));
+        return Err(suggest::unknown_region(region, &names));
     };
     let nodes: Vec<u32> =
         topology.nodes.iter().filter(|node| node.region == region).map(|node| node.id).collect();

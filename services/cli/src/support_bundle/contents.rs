@@ -6,7 +6,7 @@ use anstream::adapter::strip_str;
 use meridian_access::redact_secrets;
 use meridian_check::{ClusterFacts, NodeFacts, Report};
 use meridian_sdk::v1::{GetNodeResponse, GetTopologyResponse, GetWorldResponse, LogLine};
-use meridian_terminal::moment;
+use meridian_terminal::timestamp;
 use meridian_terminal::output::Page;
 use meridian_types::Timestamp;
 use serde_json::{Value, json};
@@ -103,7 +103,7 @@ The bundle contains host names, addresses and file paths. Its logs identify clie
 {streams}
 The bundle does not contain events, event keys or values, API keys or TLS private keys.
 ",
-        moment::format_utc(now.0),
+        timestamp::format_utc(now.0),
         env!("CARGO_PKG_VERSION"),
     )
 }
@@ -141,7 +141,7 @@ fn log_text(log: &[LogLine]) -> String {
     let mut text = String::new();
     for LogLine { at_ms, level, target, message } in log {
         // Writing to a `String` cannot fail.
-        let _ = writeln!(text, "{} {level:>5} {target}: {message}", moment::format_utc(*at_ms));
+        let _ = writeln!(text, "{} {level:>5} {target}: {message}", timestamp::format_utc(*at_ms));
     }
     text
 }

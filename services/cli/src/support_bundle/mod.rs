@@ -14,7 +14,7 @@ use std::time::Duration;
 use meridian_check::gather;
 use meridian_connect::target::Target;
 use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::{human, moment, output};
+use meridian_terminal::{human, timestamp, output};
 use meridian_types::{Clock as _, SystemClock, Timestamp};
 use tempfile::NamedTempFile;
 
@@ -42,7 +42,7 @@ pub struct Args {
 
 pub async fn run(args: Args) -> Outcome {
     let now = SystemClock.now();
-    let name = format!("meridian-support-{}", moment::format_utc(now.0).replace([':', '-'], ""));
+    let name = format!("meridian-support-{}", timestamp::format_utc(now.0).replace([':', '-'], ""));
     let file = args.file.unwrap_or_else(|| format!("{name}.tar.gz").into());
     // Fail before querying the nodes instead of afterwards.
     if file.exists() {

@@ -7,7 +7,7 @@ use meridian_node::world::is_backlog_known;
 use meridian_sdk::v1::world_link::State;
 use meridian_sdk::v1::{AtRisk, GetWorldResponse, NodeUsage, Rate, WorldLink, WorldNode, WorldRegion};
 use meridian_terminal::colour::Tone;
-use meridian_terminal::{human, moment};
+use meridian_terminal::{human, timestamp};
 
 use super::line::Line;
 use crate::node::state_name;
@@ -43,7 +43,7 @@ fn title_line(overview: &GetWorldResponse, names: &NodeNames) -> Line {
     if overview.node == 0 {
         return Line::plain(name);
     }
-    let (node, region, time) = (names.label(overview.node), &overview.region, moment::format_utc(overview.at_ms));
+    let (node, region, time) = (names.label(overview.node), &overview.region, timestamp::format_utc(overview.at_ms));
     Line::plain(format!("{name}, as reported by node {node} of region {region} at {time}"))
 }
 

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use meridian_types::{Offset, Timestamp};
 
 use crate::validate::validate_with_records;
-use crate::walk::RecordReader;
+use crate::record_reader::RecordReader;
 use crate::{BatchError, BatchInfo, BatchView, Event, Header, Limits, Record};
 
 /// Validates a batch like [`validate`](crate::validate), then returns its records.

@@ -6,7 +6,7 @@ use meridian_types::{Offset, Timestamp};
 
 use crate::decompress::decompress;
 use crate::layout::{ATTRIBUTES, BASE_OFFSET, CODEC_MASK, CRC, PRODUCER_ID};
-use crate::walk::RecordReader;
+use crate::record_reader::RecordReader;
 use crate::{
     BatchError, BatchView, Codec, Event, Header, Limits, MAX_TIMESTAMP, Producer, Record, RecordFault,
 };

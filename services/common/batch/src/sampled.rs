@@ -6,7 +6,7 @@ use meridian_types::Timestamp;
 
 use crate::decompress::decompress;
 use crate::trace_context::{TRACEPARENT, TraceContext};
-use crate::walk::RecordReader;
+use crate::record_reader::RecordReader;
 use crate::{BatchError, BatchView, Codec, Limits};
 
 /// An event that belongs to a sampled trace.

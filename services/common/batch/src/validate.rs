@@ -7,7 +7,7 @@ use meridian_types::Timestamp;
 
 use crate::decompress::decompress;
 use crate::layout::{ATTRIBUTES, CRC, MAX_TIMESTAMP};
-use crate::walk::RecordReader;
+use crate::record_reader::RecordReader;
 use crate::{BatchError, BatchView, Codec, Limits, Producer, Sequence};
 
 /// A summary of a fully validated batch.

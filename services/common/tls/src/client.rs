@@ -14,7 +14,7 @@ use crate::error::{CertificateOwner, TlsError};
 use crate::files::TlsFiles;
 use crate::node_name::NodeName;
 use crate::read_ahead::ReadAhead;
-use crate::scrutiny::{AnyHostVerifier, Verification};
+use crate::verification::{AnyHostVerifier, Verification};
 use crate::store::{Role, CertificateStore};
 use crate::stream::MaybeTlsStream;
 use crate::trust::{ExpectedPeer, PeerCertificate, Verifier};

@@ -19,7 +19,7 @@ mod shard_of;
 mod size;
 pub mod stall_setting;
 mod suggestions;
-mod words;
+mod text;
 
 pub use clock::{Clock, ManualClock, SteadyClock, SystemClock, Timestamp};
 pub use cursor::{Cursor, CursorError};
@@ -34,4 +34,4 @@ pub use principal::Principal;
 pub use shard_of::{shard_of, shard_of_group};
 pub use size::parse_bytes;
 pub use suggestions::did_you_mean;
-pub use words::{NumbersError, counted, listed, there_are, writer_name};
+pub use text::{NumbersError, counted, listed, there_are, writer_name};

@@ -7,7 +7,7 @@ use meridian_storage::Frame;
 use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId, TenantId};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::answers::{PublishError, Reply};
+use crate::pending_requests::{PublishError, Reply};
 use crate::{Ack, Election, FenceResponse, Message, Progress, Publish, Quarantine, Rejection};
 
 /// A reserved slot in a shard's request queue.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use meridian_batch::MaybeTraces;
 use meridian_storage::index::{FrameEffects, Index, IndexError, LaneState};
-use meridian_storage::settling::CompactionError;
+use meridian_storage::compaction::CompactionError;
 use meridian_storage::{
     DroppedRun, Entry, FrameKind, Recovered, RecoveredShard, Submission, VolumeReader, WriterHandle,
 };
@@ -18,8 +18,8 @@ use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::dropping::{Cleaner, CleanerConfig};
-use crate::pressure::DiskFullPolicy;
+use crate::cleaner::{Cleaner, CleanerConfig};
+use crate::disk_pressure::DiskFullPolicy;
 use crate::task::{PartitionCounts, ShardTask, PendingFrame};
 use crate::{
     ShardKind, RetentionLookup, OpenPlan, Peers, Placement, VerifiedFrames, Reader, Recovery, RepairError, Replica, ShardHandle,

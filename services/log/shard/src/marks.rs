@@ -2,7 +2,7 @@
 
 use meridian_types::Seq;
 
-use crate::rules;
+use crate::invariants;
 
 /// The marks of a replica. *trimmed* and *checkpointed* belong to the index and are checked there.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -22,7 +22,7 @@ impl Marks {
     /// Returns the last frame that may be applied. It must be flushed locally, or a power loss could leave an index
     /// that points past the end of the volume.
     pub fn applicable(&self) -> Seq {
-        rules::applicable(self.committed, self.flushed)
+        invariants::applicable(self.committed, self.flushed)
     }
 
     /// Checks the order of the marks. A violation is a bug, and ends the process before anything is acknowledged.

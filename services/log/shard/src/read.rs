@@ -14,7 +14,7 @@ use meridian_storage::{
 use meridian_types::{Lane, LogEpoch, Offset, ProducerId, Seq, ShardId, StreamId, Timestamp};
 use parking_lot::{FairMutex, RwLock};
 
-use crate::digest_pace::DigestThrottle;
+use crate::digest_throttle::DigestThrottle;
 use crate::tail::UnappliedFrame;
 use crate::{RetentionHolds, LogPoint, Quarantine, Tail};
 

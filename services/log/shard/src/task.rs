@@ -12,8 +12,8 @@ use meridian_types::{Clock, Hlc, Lane, LeaderEpoch, NodeId, Seq, ShardId, Stream
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-use crate::answers::{Responder, PendingRequests};
-use crate::behind::{CheckpointQueue, QueueItem, FrameSource};
+use crate::pending_requests::{Responder, PendingRequests};
+use crate::checkpoint_queue::{CheckpointQueue, QueueItem, FrameSource};
 use crate::handle::{Request, ShardHandle};
 use crate::message::LogPoint;
 use crate::past_producers::past_producer;

@@ -12,15 +12,15 @@ pub mod frame;
 pub mod identity;
 pub mod index;
 pub mod inspect;
-mod kept;
-mod place;
+mod state_row;
+mod location;
 mod priority;
 mod producer_state;
 pub mod record;
 pub mod round;
-mod rules;
+mod invariants;
 mod seq_ranges;
-pub mod settling;
+pub mod compaction;
 pub mod volume;
 mod writer;
 
@@ -34,8 +34,8 @@ pub use identity::{DISK_FORMAT, DiskIdentity, IdentityError, Secret};
 pub use index::{
     AppliedMark, FrameEffects, Index, IndexError, LaneState, IndexedFrame, ProducerBatch, ProducerState,
 };
-pub use kept::{MAX_STATE_KEY_BYTES, MAX_STATE_ROWS, StateRow};
-pub use place::FrameLocation;
+pub use state_row::{MAX_STATE_KEY_BYTES, MAX_STATE_ROWS, StateRow};
+pub use location::FrameLocation;
 pub use priority::lower_priority;
 pub use record::{Entry, Promise};
 pub use seq_ranges::SeqRanges;

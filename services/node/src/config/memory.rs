@@ -1,7 +1,7 @@
 //! Computes the upper bound on a node's memory use from its configured limits.
 
 use meridian_admin::read_server::PEER_READ_BUDGET_BYTES;
-use meridian_gateway::gateway::audience::RESPONSE_CACHE_BYTES;
+use meridian_gateway::gateway::shared_readers::RESPONSE_CACHE_BYTES;
 use meridian_gateway::gateway::budgets::{CURSOR_BYTES, DECODED_BYTES, UNPACKED_BYTES, USAGE_BYTES};
 use meridian_gateway::gateway::quota_table::THROTTLED_BATCH_BYTES;
 use meridian_groups::runtime::memory::MAX_GROUP_OVERSHOOT_BYTES;

@@ -2,11 +2,11 @@
 //!
 //! Unknown keys and settings that would have no effect are rejected. Errors name the file, the key and the fix.
 
-mod check;
+mod validate;
 mod console;
 mod error;
 mod host_port;
-mod in_force;
+mod effective;
 mod log_level;
 mod memory;
 mod telemetry;
@@ -23,7 +23,7 @@ use meridian_types::{ClusterUuid, NodeId, RegionId, RegionName};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-pub use check::MAX_FOUNDERS;
+pub use validate::MAX_FOUNDERS;
 pub use console::ConsoleSection;
 pub use error::ConfigError;
 pub use host_port::{HostPort, HostPortError};
@@ -546,7 +546,7 @@ impl NodeConfig {
         let (peer, client) = self.advertised_addresses();
         let listeners = [("peer", peer, &mut self.listen.peer), ("client", client, &mut self.listen.client)];
         for (key, address, listener) in listeners {
-            let is_local = meridian_wire::endpoint_host(&address).is_ok_and(|host| check::host_is_loopback(&host));
+            let is_local = meridian_wire::endpoint_host(&address).is_ok_and(|host| validate::host_is_loopback(&host));
             let port: Option<u16> =
                 address.trim_end_matches('/').rsplit_once(':').and_then(|(_, port)| port.parse().ok());
             if let Some(port) = port.filter(|_| is_local && !is_set(key)) {

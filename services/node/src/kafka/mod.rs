@@ -2,8 +2,8 @@
 //!
 //! This module makes no authorization decisions and knows nothing of the Kafka wire protocol.
 
-mod bus;
-mod views;
+mod backend;
+mod view_cache;
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use meridian_region::Region;
 use meridian_sessions::ProtocolSessions;
 use meridian_shard::ShardHost;
 
-pub(crate) use self::bus::NodeBackend;
+pub(crate) use self::backend::NodeBackend;
 
 /// The node components that the Kafka backend uses.
 pub(crate) struct BackendParts {

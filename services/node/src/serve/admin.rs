@@ -28,7 +28,7 @@ use http_body::{Frame, SizeHint};
 use meridian_access::Permission;
 use meridian_admin::operate::gauges::collect_metrics;
 use meridian_gateway::admission::credentials::admit_operator;
-use meridian_gateway::admission::key_use::record_key_use;
+use meridian_gateway::admission::key_usage::record_key_use;
 use meridian_metadata::CatalogHandle;
 use meridian_region::{Region, remote_nodes};
 use meridian_transport::connections::accept_with_retry;
@@ -45,7 +45,7 @@ use super::{Node, LateServices, ServingSlot};
 use crate::config::NodeConfig;
 use crate::connection_limit::{AcceptedStream, Activity, InUseGuard, limit_connections};
 use crate::tls::NodeTls;
-use crate::{descriptors, process};
+use crate::{fd_limit, process};
 
 /// Serves the admin listener until `close` is cancelled.
 pub(super) fn serve(
@@ -68,7 +68,7 @@ pub(super) fn serve(
         requires_auth: is_exposed && node.config.auth.required,
     };
     let (address, limit) =
-        (node.config.listen.admin, descriptors::admin_connections(node.config.limits.connections));
+        (node.config.listen.admin, fd_limit::admin_connections(node.config.limits.connections));
     let incoming = limit_connections(accept_with_retry(listener, "admin"), "admin", limit, node.tls.admin.clone()).boxed();
     let router = admin.router().merge(Console::new(node, serving).router()).layer(from_fn(track_request));
     let service = router.into_make_service_with_connect_info::<AdminConnection>();

@@ -17,7 +17,7 @@ use axum::routing::get;
 use axum::{Json, Router};
 use meridian_access::{Session, SessionToken, Sessions};
 use meridian_console::{CookieMode, RequestGuard, PAGE_HEADERS, is_loopback, serve_page};
-use meridian_gateway::browser_calls::GrpcWebHandler;
+use meridian_gateway::grpc_web::GrpcWebHandler;
 use meridian_metadata::CatalogHandle;
 use meridian_types::Clock;
 use meridian_wire::{ApiError, Reason, endpoint};

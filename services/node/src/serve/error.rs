@@ -11,8 +11,8 @@ use meridian_storage::{IdentityError, VolumeError};
 use meridian_tls::TlsError;
 use meridian_types::Origin;
 
-use crate::descriptors::FdLimitError;
-use crate::folder::DataDirError;
+use crate::fd_limit::FdLimitError;
+use crate::data_dir::DataDirError;
 
 /// An error that prevents a node from starting, or that stops it.
 #[derive(Debug, thiserror::Error)]

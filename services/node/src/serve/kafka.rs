@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use meridian_groups::manager::GroupManager;
 use meridian_kafka::{Peer, Settings};
-use meridian_sessions::{AcceptedConnection, ProtocolSessions, arrivals};
+use meridian_sessions::{AcceptedConnection, ProtocolSessions, accept};
 use meridian_transport::connections::{ConnectionSlots, accept};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;

@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use meridian_admin::operate::address_checks::AddressServer;
 use meridian_admin::operate::node_proxy::NodeProxy;
-use meridian_admin::operate::overview::world_server::OverviewServer;
+use meridian_admin::operate::overview::server::OverviewServer;
 use meridian_admin::read_server::ReadServer;
 use meridian_metadata::RaftRouter;
 use meridian_mirror::PeerServer;
@@ -28,7 +28,7 @@ use tonic::transport::Server;
 use super::{Node, LateServices};
 use crate::config::NodeConfig;
 use crate::connection_limit::limit_connections;
-use crate::descriptors;
+use crate::fd_limit;
 use crate::peer_stream::PeerStream;
 
 /// A link's message holds a chunk of frames, or one frame as large as a batch.
@@ -51,7 +51,7 @@ pub(super) fn serve(
         node.durable_board.clone(),
         Arc::new(node.region.clone()),
     );
-    let limit = descriptors::peer_connections(node.config.limits.connections);
+    let limit = fd_limit::peer_connections(node.config.limits.connections);
     let incoming = limit_connections(accept_with_retry(listener, "peer"), "peer", limit, node.tls.peer.clone())
         .map(|(stream, _)| Ok::<_, std::io::Error>(PeerStream::new(stream)));
     tokio::spawn(

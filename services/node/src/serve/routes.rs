@@ -21,7 +21,7 @@ use meridian_admin::backup_service::BackupApi;
 use meridian_admin::operate::node_proxy::NodeProxy;
 use meridian_admin::streams::stream_service::StreamApi;
 use meridian_gateway::Gateway;
-use meridian_gateway::admission::door::AuthService;
+use meridian_gateway::admission::auth_service::AuthService;
 use meridian_gateway::event_service::EventApi;
 use meridian_groups::group_service::GroupApi;
 use meridian_groups::queue_service::QueueApi;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::error::ServeError;
-use crate::folder::DataDir;
+use crate::data_dir::DataDir;
 
 /// How long a stopping node waits for blocking tasks and threads.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);

@@ -27,7 +27,7 @@ use super::Node;
 use super::error::ServeError;
 use crate::config::{NodeConfig, WhenFull};
 use crate::fatal::fatal;
-use crate::folder::DataDir;
+use crate::data_dir::DataDir;
 
 /// The node's open storage and its background tasks.
 pub(super) struct Storage {

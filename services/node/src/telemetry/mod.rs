@@ -11,7 +11,7 @@
 mod collector;
 mod losses;
 mod queue;
-mod reported;
+mod logging_exporter;
 mod spans;
 
 use std::sync::Arc;
@@ -30,7 +30,7 @@ use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::{Sampler, SdkTracer, SdkTracerProvider};
 
 use self::queue::{StepQueue, StepReceiver};
-use self::reported::LoggingExporter;
+use self::logging_exporter::LoggingExporter;
 use self::spans::{MAX_SPAN_LINKS, LaneNames, build_span};
 use crate::config::{NodeConfig, TelemetrySection};
 

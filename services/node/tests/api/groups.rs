@@ -13,7 +13,7 @@ use tonic::Response;
 use tonic::transport::Channel;
 
 use crate::access;
-use crate::growth::increase_partitions;
+use crate::add_partitions::increase_partitions;
 use crate::support::*;
 
 const GROUP: &str = "billing";

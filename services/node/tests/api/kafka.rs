@@ -18,7 +18,7 @@ use meridian_sdk::{Client, ClientOptions};
 use meridian_types::Timestamp;
 use meridian_wire::{Reason, v1};
 
-use crate::away::{wait_for_range, fast_retention};
+use crate::mirror_retention::{wait_for_range, fast_retention};
 use crate::kafka_client::{KafkaClient, topic, with_kafka};
 use crate::support::*;
 

@@ -362,7 +362,7 @@ async fn idempotent_publish_is_charged_once_after_a_partition_increase() {
     let node = TestNode::start().await;
     node.create_stream("orders", 1).await;
     let producer = Some(v1::Producer { id: node.init_producer().await, epoch: 0, sequence: 0 });
-    crate::growth::increase_partitions(&node, "orders", 8).await;
+    crate::add_partitions::increase_partitions(&node, "orders", 8).await;
     set_quota(&client(&node).admin(), ingress(100)).await;
     let has_moved = |key: &String| meridian_types::partition_for_key(key.as_bytes(), 8).0 > 0;
     let key = (0..).map(|n| format!("key{n}")).find(has_moved).unwrap();

@@ -11,7 +11,7 @@ use meridian_node::config::{
     ByteSize, ClusterSection, ListenSection, LogSection, NodeConfig, NodeEntry, NodeSection, RaftSection,
     RegionEntry, RuntimeSection, Span, StorageSection,
 };
-use meridian_node::{ServeError, folder, serve_on};
+use meridian_node::{ServeError, data_dir, serve_on};
 use meridian_types::{
     Clock, ClusterUuid, NodeId, ProducerEpoch, ProducerId, RegionId, RegionName, SystemClock, Timestamp,
 };
@@ -27,7 +27,7 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-use crate::held_disk::DiskStaller;
+use crate::stalled_disk::DiskStaller;
 
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_MESSAGE_BYTES: usize = 32 << 20;
@@ -118,7 +118,7 @@ impl TestNode {
     fn format(mut config: NodeConfig, clock: Arc<dyn Clock>, configure: impl Fn(&mut NodeConfig)) -> Self {
         configure(&mut config);
         config.check().unwrap();
-        folder::format(&config).unwrap();
+        data_dir::format(&config).unwrap();
         let channel = endpoint(&config).connect_lazy();
         let stop = CancellationToken::new();
         Self { config, channel, disk: DiskStaller::default(), clock, stop, task: None }

@@ -11,10 +11,10 @@
 //! shard and read through its reader.
 
 mod connections;
-mod contacts;
+mod session_pool;
 mod credit;
-mod detour;
-mod direct_line;
+mod gap_fill;
+mod origin_probe;
 mod durable;
 mod feed;
 mod frame_ages;
@@ -35,7 +35,7 @@ mod task;
 mod tests_support;
 
 pub use connections::{ConnectionId, Connections, ConnectionsEffect, ConnectionsInput};
-pub use detour::DroppedFramesHandler;
+pub use gap_fill::DroppedFramesHandler;
 pub use durable::{DurabilityWaiter, DurableMarks, DurableMark};
 pub use feed::{Feed, FeedEffect, FeedInput};
 pub use frame_ages::FrameAges;

@@ -11,7 +11,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
 use crate::connections::Connections;
-use crate::detour::{DroppedFramesHandler, GapFiller};
+use crate::gap_fill::{DroppedFramesHandler, GapFiller};
 use crate::hello::{NodeIdentity, PeerValidator};
 use crate::link::{MirrorState, LinkConfig};
 use crate::session::Dialer;

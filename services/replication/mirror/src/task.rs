@@ -20,8 +20,8 @@ use v1::link_request::Request as Out;
 use v1::link_response::Response as In;
 
 use crate::connections::{ConnectionId, Connections, ConnectionsEffect, ConnectionsInput};
-use crate::detour::{GapFillWorkers, GapFiller};
-use crate::direct_line::OriginProbe;
+use crate::gap_fill::{GapFillWorkers, GapFiller};
+use crate::origin_probe::OriginProbe;
 use crate::hello::{NodeIdentity, PeerValidator};
 use crate::link::{MirrorState, LinkEffect, LinkInput};
 use crate::protocol::{RejectReason, SourceMark};

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use crate::convert::heartbeat_to_wire;
 use crate::driver_clock::DriverClock;
-use crate::driving::DriverRunner;
+use crate::driver_runner::DriverRunner;
 use crate::elections;
 use crate::inputs::{AgentEvent, ShardCatalog};
 use crate::region::{Region, RegionConfig};

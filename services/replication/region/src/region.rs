@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Extensions;
 
-use crate::arrivals::InitialMembers;
+use crate::initial_members::InitialMembers;
 use crate::convert::{choice_to_wire, replica_to_wire};
 use crate::feeds::{FollowerFeed, FollowerFeeds};
 use crate::forward::PendingForwards;

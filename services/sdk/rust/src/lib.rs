@@ -79,7 +79,7 @@ mod shell;
 mod stalls;
 mod tls;
 mod trace;
-mod trouble;
+mod node_errors;
 pub mod verify;
 
 pub use admin::{Admin, LaneExtent, RangeDigest};

@@ -11,12 +11,12 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::archive::{Archive, PacksByStream};
-use crate::before::PreviousBackup;
-use crate::elsewhere::{OtherRegion, TrimmedStream};
+use crate::previous::PreviousBackup;
+use crate::other_regions::{OtherRegion, TrimmedStream};
 use crate::extents::{LaneStarts, Extents};
 use crate::manifest::{AccessControl, GrantEntry, LaneEntry, Manifest, PackEntry, StreamEntry, USAGE_STREAM, encode_settings};
 use crate::pack::{PackIndex, LaneGap, LaneKey, PackBuilder, LanePositions, LanePosition, SealedPack};
-use crate::terms::Terms;
+use crate::billing::Terms;
 use crate::{BackupError, StreamEventCount, Location, Progress, ProgressCallback, filled_gaps, groups, join_task};
 
 /// The number of streams that are queried concurrently.

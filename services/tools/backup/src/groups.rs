@@ -12,7 +12,7 @@ use crate::BackupError;
 use crate::archive::Archive;
 use crate::manifest::{GroupEntry, StreamEntry};
 use crate::merge::MergedBatches;
-use crate::progress::GroupProgress;
+use crate::group_progress::GroupProgress;
 
 const CONCURRENT_READS: usize = 16;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

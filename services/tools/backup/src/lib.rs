@@ -15,37 +15,37 @@
 //! written for itself.
 
 mod archive;
-mod before;
+mod previous;
 mod chain;
 mod create;
-mod elsewhere;
+mod other_regions;
 mod error;
 mod extents;
 mod filled_gaps;
 mod groups;
 mod http;
 mod key_order;
-mod large;
+mod size_limit;
 mod manifest;
 mod merge;
 mod pack;
-mod place;
-mod progress;
+mod location;
+mod group_progress;
 mod prune;
 mod restore;
 mod s3;
 mod share_groups;
-mod terms;
+mod billing;
 mod usage;
 mod verify;
 
 pub use create::{BackupSummary, create};
 pub use error::{BackupError, StoreErrorKind};
 pub use groups::RestoredGroups;
-pub use place::Location;
+pub use location::Location;
 pub use prune::{BackupInfo, KeepPolicy, PrunePlan, plan_prune, prune};
 pub use restore::{RestorePlan, RestoreSummary, StreamState, StreamPlan, RestoreOptions, plan, restore};
-pub use terms::TermsBack;
+pub use billing::TermsBack;
 pub use usage::{FrameVisitor, InvoiceNumbers, InvoicedThrough, read_usage};
 pub use verify::{Finding, VerifyReport, verify};
 

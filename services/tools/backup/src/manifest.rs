@@ -15,7 +15,7 @@ use serde_json::value::RawValue;
 use crate::StreamEventCount;
 use crate::pack::{LaneGap, LaneKey, LanePositions, LanePosition};
 use crate::share_groups::ShareGroups;
-use crate::terms::Terms;
+use crate::billing::Terms;
 
 /// The format version of all written files. Newer versions are rejected.
 pub(crate) const FORMAT_VERSION: u32 = 1;

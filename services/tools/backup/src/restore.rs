@@ -14,14 +14,14 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::archive::Archive;
 use crate::create::tenant_client;
-use crate::elsewhere::{OtherRegion, TrimmedStream};
+use crate::other_regions::{OtherRegion, TrimmedStream};
 use crate::groups::{GroupRestore, IfExists, RestoredGroups};
 use crate::key_order::KeyOrderedPublisher;
-use crate::large::SizeLimitOverride;
+use crate::size_limit::SizeLimitOverride;
 use crate::manifest::{Manifest, StreamEntry};
 use crate::merge::{MergedBatches, decode_records};
 use crate::pack::LaneKey;
-use crate::terms::{Terms, TermsBack};
+use crate::billing::{Terms, TermsBack};
 use crate::usage::{InvoiceHistory, InvoiceNumbers, InvoicedThrough};
 use crate::{BackupError, Finding, Location, Progress, ProgressCallback};
 

@@ -9,8 +9,8 @@ use meridian_terminal::table::Column::{Number, Text};
 use meridian_terminal::{human, table};
 use serde_json::{Value, json};
 
-use super::asking::{ConnectionArgs, IgnoreNotFoundArgs, ResourceName, with_suggestions, check_empty_list, to_failure, not_found};
-use super::words::{self, unknown_item};
+use super::common::{ConnectionArgs, IgnoreNotFoundArgs, ResourceName, with_suggestions, check_empty_list, to_failure, not_found};
+use super::text::{self, unknown_item};
 
 /// Subcommands of `meridian budget`.
 #[derive(Debug, Subcommand)]
@@ -107,7 +107,7 @@ impl Set {
             }
             None => {
                 let suggestion =
-                    meridian_terminal::near::among(name, siblings.iter().map(|budget| budget.name.as_str()));
+                    meridian_terminal::suggest::among(name, siblings.iter().map(|budget| budget.name.as_str()));
                 return Err(Failure::input(format!(
                     "{} does not exist{suggestion}; add --amount to create it",
                     self.which.title()
@@ -155,7 +155,7 @@ pub async fn run(command: Command) -> Outcome {
                     "the budget tracks no cost, because no tenant of {} has the labels {}; run `meridian \
                      organisation describe` to see the existing labels",
                     organisation.name,
-                    words::format_labels(&budget.labels)
+                    text::format_labels(&budget.labels)
                 );
                 eprintln!("meridian: {}", human::escape(&warning));
             }
@@ -184,7 +184,7 @@ pub async fn run(command: Command) -> Outcome {
 }
 
 /// Returns whether `labels` is non-empty and no tenant has all of them.
-fn matches_no_tenant(labels: &words::Labels, organisation: &v1::Organisation) -> bool {
+fn matches_no_tenant(labels: &text::Labels, organisation: &v1::Organisation) -> bool {
     let has_all = |tenant: &v1::OrganisationTenant| {
         labels.iter().all(|(key, value)| {
             let label = tenant.labels.get(key).or_else(|| organisation.labels.get(key));
@@ -198,7 +198,7 @@ fn list_page(budgets: &[v1::BudgetStanding]) -> Page {
     let rows = budgets.iter().cloned().map(|row| {
         let budget = row.budget.unwrap_or_default();
         let reached = if row.reached == 0 { String::new() } else { format!("{}%", row.reached) };
-        let labels = words::format_labels(&budget.labels);
+        let labels = text::format_labels(&budget.labels);
         vec![
             budget.organisation,
             budget.name,
@@ -256,7 +256,7 @@ mod tests {
 
     #[test]
     fn detects_labels_that_match_no_tenant() {
-        let labels = |key: &str, value: &str| words::Labels::from([(key.to_owned(), value.to_owned())]);
+        let labels = |key: &str, value: &str| text::Labels::from([(key.to_owned(), value.to_owned())]);
         let shop = v1::OrganisationTenant {
             name: "shop".into(),
             labels: labels("team", "web"),
@@ -265,7 +265,7 @@ mod tests {
         let acme =
             v1::Organisation { tenants: vec![shop], labels: labels("team", "all"), ..Default::default() };
         let filters =
-            [labels("team", "web"), labels("project", "shop"), words::Labels::new(), labels("team", "all")];
+            [labels("team", "web"), labels("project", "shop"), text::Labels::new(), labels("team", "all")];
         assert_eq!(filters.map(|filters| matches_no_tenant(&filters, &acme)), [false, false, false, true]);
     }
 

@@ -8,8 +8,8 @@ use meridian_terminal::table::Column::{Number, Text};
 use meridian_terminal::{human, table};
 use serde_json::{Value, json};
 
-use super::asking::{ConnectionArgs, ResourceName, with_suggestions};
-use super::words;
+use super::common::{ConnectionArgs, ResourceName, with_suggestions};
+use super::text;
 
 /// Arguments for `meridian cost`.
 #[derive(Debug, clap::Args)]
@@ -18,7 +18,7 @@ pub struct Args {
     #[arg(long, visible_alias = "group-by", value_name = "DIMENSION", default_value = "organisation")]
     by: String,
     /// Month in UTC: YYYY-MM, `this` or `last`. Default: the current month.
-    #[arg(long, value_name = "MONTH", value_parser = words::parse_month)]
+    #[arg(long, value_name = "MONTH", value_parser = text::parse_month)]
     month: Option<Month>,
     /// Show only the cost of this organisation.
     #[arg(long, value_name = "ORGANISATION", aliases = ["org", "organization"])]
@@ -33,7 +33,7 @@ pub struct Args {
 pub async fn run(args: Args) -> Outcome {
     let by = if ["org", "organization"].contains(&args.by.as_str()) { "organisation" } else { &args.by };
     let request = v1::GetCostRequest {
-        month: words::month_param(args.month),
+        month: text::month_param(args.month),
         by: by.to_owned(),
         organisation: args.organisation.unwrap_or_default(),
         page_size: 10_000,

@@ -3,7 +3,7 @@
 //! Text from other users is escaped before it is printed, so that it cannot control the terminal. Amounts are always
 //! computed the same way as on the invoice.
 
-mod asking;
+mod common;
 pub mod budget;
 pub mod cost;
 pub mod invoice;
@@ -13,4 +13,4 @@ pub mod quota;
 pub mod rate_card;
 pub mod sink;
 pub mod usage;
-mod words;
+mod text;

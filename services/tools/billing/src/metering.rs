@@ -8,11 +8,11 @@ use meridian_sdk::v1;
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::output::{self, Page};
 use meridian_terminal::table::Column::{Number, Text};
-use meridian_terminal::{human, moment, table};
+use meridian_terminal::{human, timestamp, table};
 use serde_json::{Value, json};
 
-use super::asking::{ConnectionArgs, ConfirmArgs, to_failure};
-use super::words;
+use super::common::{ConnectionArgs, ConfirmArgs, to_failure};
+use super::text;
 
 /// Subcommands of `meridian billing`.
 #[derive(Debug, Subcommand)]
@@ -54,7 +54,7 @@ pub struct Status {
 #[derive(Debug, Args)]
 pub struct Reconcile {
     /// Month in UTC: YYYY-MM, `this` or `last`. Default: the current month.
-    #[arg(long, value_name = "MONTH", value_parser = words::parse_month)]
+    #[arg(long, value_name = "MONTH", value_parser = text::parse_month)]
     month: Option<Month>,
     /// Print JSON.
     #[arg(long)]
@@ -86,7 +86,7 @@ pub async fn run(command: Command) -> Outcome {
             Ok(Exit::Ok)
         }
         Command::Reconcile(Reconcile { month, json, asked }) => {
-            let report = asked.admin()?.reconciliation(&words::month_param(month)).await.map_err(to_failure)?;
+            let report = asked.admin()?.reconciliation(&text::month_param(month)).await.map_err(to_failure)?;
             if json { output::json(&reconciliation_json(&report)) } else { output::text(reconciliation_page(&report).text()) }?;
             Ok(if alarm_count(&report) == 0 { Exit::Ok } else { Exit::CheckFailed })
         }
@@ -116,12 +116,12 @@ async fn start(args: &Start) -> Outcome {
 
 fn describe_metering(metering: &v1::Metering) -> String {
     let window = human::exact_time(Duration::from_millis(metering.window_ms));
-    format!("usage metering is enabled from {}, in windows of {window}", moment::format_utc(metering.since_ms))
+    format!("usage metering is enabled from {}, in windows of {window}", timestamp::format_utc(metering.since_ms))
 }
 
 /// Formats a timestamp. Returns an empty string for 0, which means unset.
 fn format_time(ms: u64) -> String {
-    if ms == 0 { String::new() } else { moment::format_utc(ms) }
+    if ms == 0 { String::new() } else { timestamp::format_utc(ms) }
 }
 
 fn status_page(status: &v1::GetMeteringResponse) -> Page {

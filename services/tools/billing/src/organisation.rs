@@ -3,14 +3,14 @@
 use clap::{Args, Subcommand};
 use meridian_sdk::{Admin, Reason, v1};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::near::HasReason as _;
+use meridian_terminal::suggest::HasReason as _;
 use meridian_terminal::output::{self, Page};
 use meridian_terminal::table::Column::{Number, Text};
-use meridian_terminal::{human, moment, table};
+use meridian_terminal::{human, timestamp, table};
 use serde_json::{Value, json};
 
-use super::asking::{ConnectionArgs, IgnoreNotFoundArgs, ResourceName, ConfirmArgs, with_suggestions, to_failure};
-use super::words::{self, unknown_item};
+use super::common::{ConnectionArgs, IgnoreNotFoundArgs, ResourceName, ConfirmArgs, with_suggestions, to_failure};
+use super::text::{self, unknown_item};
 
 /// Maximum number of attempts at an update that conflicts with concurrent changes.
 const MAX_UPDATE_ATTEMPTS: usize = 5;
@@ -308,7 +308,7 @@ fn list_page(organisations: &[v1::Organisation]) -> Page {
             row.name.clone(),
             tenants,
             row.rate_card.clone(),
-            words::format_labels(&row.labels),
+            text::format_labels(&row.labels),
             row.display_name.clone(),
         ]
     });
@@ -323,11 +323,11 @@ fn detail_page(organisation: &v1::Organisation) -> Page {
     for (name, value) in [
         ("organisation:", organisation.name.clone()),
         ("display name:", organisation.display_name.clone()),
-        ("created:", moment::format_utc(organisation.created_at_ms)),
+        ("created:", timestamp::format_utc(organisation.created_at_ms)),
         ("version:", organisation.version.to_string()),
         ("rate card:", organisation.rate_card.clone()),
         ("owners:", organisation.owners.join(", ")),
-        ("labels:", words::format_labels(&organisation.labels)),
+        ("labels:", text::format_labels(&organisation.labels)),
     ] {
         page.line(format_args!(
             "{name:<13} {}",
@@ -335,7 +335,7 @@ fn detail_page(organisation: &v1::Organisation) -> Page {
         ));
     }
     page.line("");
-    let rows = organisation.tenants.iter().map(|tenant| vec![tenant.name.clone(), words::format_labels(&tenant.labels)]);
+    let rows = organisation.tenants.iter().map(|tenant| vec![tenant.name.clone(), text::format_labels(&tenant.labels)]);
     table::append(&mut page, &[Text("tenant"), Text("labels")], rows);
     page
 }

@@ -9,7 +9,7 @@ use meridian_terminal::table::Column::{Number, Text};
 use meridian_terminal::{human, table};
 use serde_json::{Map, Value, json};
 
-use super::asking::{ConnectionArgs, IgnoreNotFoundArgs, ResourceName, with_suggestions, to_failure, not_found};
+use super::common::{ConnectionArgs, IgnoreNotFoundArgs, ResourceName, with_suggestions, to_failure, not_found};
 
 /// Subcommands of `meridian quota`.
 #[derive(Debug, Subcommand)]

@@ -9,10 +9,10 @@ use meridian_rating::Card;
 use meridian_sdk::v1;
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::table::Column::{Number, Text};
-use meridian_terminal::{human, moment, output, table};
+use meridian_terminal::{human, timestamp, output, table};
 use serde_json::{Value, json};
 
-use super::asking::{ConnectionArgs, IgnoreNotFoundArgs, ResourceName, ConfirmArgs, to_failure};
+use super::common::{ConnectionArgs, IgnoreNotFoundArgs, ResourceName, ConfirmArgs, to_failure};
 
 /// Read limit for a rate card file, far above the size of a valid card in any encoding.
 const MAX_FILE_BYTES: u64 = 1 << 20;
@@ -105,7 +105,7 @@ pub async fn run(command: Command) -> Outcome {
                 cards.iter().try_for_each(|card| output::json(&to_json(card)))?;
             } else {
                 let row = |card: v1::RateCard| {
-                    vec![card.name, card.version.to_string(), card.currency, moment::format_utc(card.changed_at_ms)]
+                    vec![card.name, card.version.to_string(), card.currency, timestamp::format_utc(card.changed_at_ms)]
                 };
                 let columns = [Text("rate card"), Number("version"), Text("currency"), Text("changed")];
                 output::text(table::page(&columns, cards.into_iter().map(row)).text())?;

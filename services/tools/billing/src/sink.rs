@@ -10,7 +10,7 @@ use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::human::{self, escape};
 use meridian_terminal::signals::Signals;
 use meridian_terminal::table::Column::{Number, Text};
-use meridian_terminal::{moment, output, table};
+use meridian_terminal::{timestamp, output, table};
 use meridian_types::TenantName;
 use serde_json::json;
 
@@ -144,7 +144,7 @@ fn print_status(statuses: &[SinkStatus], json: bool) -> Outcome {
         Number("rejected"),
     ];
     let rows = statuses.iter().map(|sink| {
-        let through = sink.through.map(|through| moment::format_utc(through.0)).unwrap_or_default();
+        let through = sink.through.map(|through| timestamp::format_utc(through.0)).unwrap_or_default();
         let lag = sink.frames_behind.map(human::count).unwrap_or_default();
         let counts = [sink.sent, sink.passed_over, sink.set_aside].map(human::count);
         [sink.name.clone(), sink.kind.clone(), through, lag].into_iter().chain(counts).collect()
@@ -154,7 +154,7 @@ fn print_status(statuses: &[SinkStatus], json: bool) -> Outcome {
         if let Some(error) = error {
             page.line(format_args!(
                 "{name} has been failing since {}: {}",
-                moment::format_utc(error.since.0),
+                timestamp::format_utc(error.since.0),
                 escape(&error.why)
             ));
         }

@@ -6,11 +6,11 @@ use meridian_sdk::v1;
 use meridian_terminal::exit::{Exit, Outcome};
 use meridian_terminal::output::{self, Page};
 use meridian_terminal::table::Column::{self, Number, Text};
-use meridian_terminal::{human, moment, table};
+use meridian_terminal::{human, timestamp, table};
 use serde_json::{Map, Value, json};
 
-use super::asking::{ConnectionArgs, ResourceName, to_failure};
-use super::words;
+use super::common::{ConnectionArgs, ResourceName, to_failure};
+use super::text;
 
 /// Arguments for `meridian usage`.
 #[derive(Debug, clap::Args)]
@@ -34,7 +34,7 @@ pub struct Query {
     )]
     by: Vec<Dimension>,
     /// Month in UTC: YYYY-MM, `this` or `last`. Default: the current month.
-    #[arg(long, value_name = "MONTH", value_parser = words::parse_month)]
+    #[arg(long, value_name = "MONTH", value_parser = text::parse_month)]
     month: Option<Month>,
     /// Show only the usage of this organisation.
     #[arg(long, value_name = "ORGANISATION", aliases = ["org", "organization"])]
@@ -81,7 +81,7 @@ impl Dimension {
 impl Query {
     fn request(&self) -> v1::GetUsageRequest {
         v1::GetUsageRequest {
-            month: words::month_param(self.month),
+            month: text::month_param(self.month),
             by: self.by.iter().map(|by| by.as_str().to_owned()).collect(),
             organisation: self.organisation.clone().unwrap_or_default(),
             tenant: self.tenant.clone().unwrap_or_default(),
@@ -141,15 +141,15 @@ fn usage_page(by: &[&str], usage: &v1::GetUsageResponse) -> Page {
     let meters = Meter::ALL.map(|meter| Number(meter.as_str()));
     let columns: Vec<Column<'_>> = by.iter().copied().map(Text).chain(meters).collect();
     let rows = usage.rows.iter().map(|row| {
-        let quantities = Meter::ALL.map(|meter| words::format_quantity(meter.as_str(), quantity(row, meter)));
+        let quantities = Meter::ALL.map(|meter| text::format_quantity(meter.as_str(), quantity(row, meter)));
         row.keys.iter().cloned().chain(quantities).collect()
     });
     let mut page = table::page(&columns, rows);
     if !usage.adjustments.is_empty() {
         page.line("\nAdjustments included above (usage recorded after its window was sealed):");
         let rows = usage.adjustments.iter().cloned().map(|row| {
-            let quantity = words::format_quantity(&row.meter, &row.counted);
-            vec![moment::format_utc(row.window_ms), row.tenant, row.region, row.meter, quantity, row.reason]
+            let quantity = text::format_quantity(&row.meter, &row.counted);
+            vec![timestamp::format_utc(row.window_ms), row.tenant, row.region, row.meter, quantity, row.reason]
         });
         let columns = [
             Text("window"),
@@ -174,7 +174,7 @@ fn finality_note(usage: &v1::GetUsageResponse) -> String {
             format!("{month}: all usage windows are sealed")
         }
         ms => {
-            format!("{month}: sealed through {}; usage after that time may still increase", moment::format_utc(ms))
+            format!("{month}: sealed through {}; usage after that time may still increase", timestamp::format_utc(ms))
         }
     }
 }

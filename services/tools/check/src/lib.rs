@@ -6,7 +6,7 @@
 mod facts;
 mod finding;
 mod gather;
-mod judge;
+mod rules;
 mod page;
 
 use std::time::Duration;
@@ -52,7 +52,7 @@ pub struct Report {
 impl Report {
     /// Runs all checks except those in `skip`.
     pub fn new(facts: &ClusterFacts, skip: &[Check]) -> Self {
-        let mut findings = judge::evaluate(facts, skip);
+        let mut findings = rules::evaluate(facts, skip);
         // The sort is stable, so findings with the same verdict stay in check order.
         findings.sort_by_key(|finding| std::cmp::Reverse(finding.verdict));
         let verdict = findings.first().map_or(Verdict::Ok, |worst| worst.verdict);

@@ -9,7 +9,7 @@ use std::str::FromStr;
 use meridian_sdk::settings::cluster_file::ClusterFile;
 use meridian_sdk::v1;
 use meridian_terminal::exit::Failure;
-use meridian_terminal::near;
+use meridian_terminal::suggest;
 use meridian_types::NodeId;
 
 /// A node given on the command line by ID or by name.
@@ -86,7 +86,7 @@ impl NodeNames {
                 self.all_labels()
             ))),
             (None, _) => {
-                let suggestion = near::among(name, self.0.values().flatten().map(String::as_str));
+                let suggestion = suggest::among(name, self.0.values().flatten().map(String::as_str));
                 Err(Failure::input(format!(
                     "node {name:?} does not exist{suggestion}; available nodes: {}",
                     self.all_labels()

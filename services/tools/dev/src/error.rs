@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use meridian_node::config::{ConfigError, MAX_FOUNDERS, WanError};
-use meridian_node::folder::DataDirError;
+use meridian_node::data_dir::DataDirError;
 use meridian_node::lock::LockError;
 use meridian_tls::TlsError;
 use meridian_types::{RegionName, counted};

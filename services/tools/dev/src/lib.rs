@@ -9,11 +9,11 @@
 
 mod cluster_file;
 mod error;
-mod member;
+mod supervisor;
 mod plan;
 mod ready;
 mod security;
-mod world;
+mod local_cluster;
 
 use std::future::Future;
 use std::path::PathBuf;
@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 pub use cluster_file::{ClusterFile, ClusterNode, ClusterRegion};
 pub use error::DevError;
 pub use plan::{Plan, PlannedNode, PlannedRegion};
-pub use world::LocalCluster;
+pub use local_cluster::LocalCluster;
 
 /// Options of `meridian dev`. A `None` field takes its value from the existing cluster, or the default for a new one.
 #[derive(Clone, Debug)]

@@ -7,7 +7,7 @@ use meridian_node::config::{
     AuthSection, ByteSize, ClusterSection, LimitsSection, ListenSection, MAX_FOUNDERS, NodeConfig, NodeEntry,
     NodeSection, RaftSection, RegionEntry, RuntimeSection, Span, StorageSection, TlsSection, WanTable,
 };
-use meridian_node::folder;
+use meridian_node::data_dir;
 use meridian_node::ports;
 use meridian_types::limits::DEFAULT_SHARDS;
 use meridian_types::{ClusterUuid, NodeId, RegionId, RegionName};
@@ -255,7 +255,7 @@ impl Plan {
     /// # Errors
     /// An edited configuration no longer matches the plan, or a formatted directory was lost.
     pub(super) fn prepare(mut self, cluster_dir: &Path) -> Result<PreparedCluster, DevError> {
-        let is_removed = |node: &PlannedNode| folder::is_removed(&node.dir(cluster_dir));
+        let is_removed = |node: &PlannedNode| data_dir::is_removed(&node.dir(cluster_dir));
         let mut present =
             Self { nodes: self.nodes.iter().filter(|node| !is_removed(node)).cloned().collect(), ..self.clone() };
         let added = present.find_added_nodes(cluster_dir);
@@ -267,9 +267,9 @@ impl Plan {
         let mut configs = planned.map(|node| self.configure(node, cluster_dir)).collect::<Result<Vec<_>, _>>()?;
         if !self.formatted {
             for config in &configs {
-                if !folder::is_formatted(config)? {
+                if !data_dir::is_formatted(config)? {
                     // Format without authentication, because the cluster needs only its one shared owner key.
-                    folder::format(&NodeConfig { auth: AuthSection::default(), ..config.clone() })?;
+                    data_dir::format(&NodeConfig { auth: AuthSection::default(), ..config.clone() })?;
                 }
             }
         }
@@ -281,7 +281,7 @@ impl Plan {
         }
         for config in &configs {
             // Reject a previously formatted directory that is now empty, before any node starts.
-            drop(folder::DataDir::open(config)?);
+            drop(data_dir::DataDir::open(config)?);
         }
         configs.extend(added.into_iter().map(|(_, config)| config));
         present.formatted = true;
@@ -308,7 +308,7 @@ impl Plan {
             };
             let is_new_member =
                 config.cluster.uuid == self.cluster && !self.nodes.iter().any(|other| other.id == node.id);
-            (is_new_member && folder::is_formatted(&config).unwrap_or(false)).then_some((node, config))
+            (is_new_member && data_dir::is_formatted(&config).unwrap_or(false)).then_some((node, config))
         });
         added.collect()
     }

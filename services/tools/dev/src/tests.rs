@@ -263,7 +263,7 @@ async fn resumes_after_node_replacement() {
     local_cluster.stop().await;
 
     // One node has recorded its removal, and another has been added in the cluster's directory.
-    meridian_node::folder::DataDir::open(&first).unwrap().mark_removed().unwrap();
+    meridian_node::data_dir::DataDir::open(&first).unwrap().mark_removed().unwrap();
     let ports = ports::reserve_free(3).unwrap();
     let listen =
         ports.iter().map(|port| std::net::SocketAddr::from(([127, 0, 0, 1], *port))).collect::<Vec<_>>();
@@ -274,7 +274,7 @@ async fn resumes_after_node_replacement() {
     added.node.advertise_client = Some(format!("http://{}", listen[0]));
     std::fs::create_dir(dir.path().join("spare")).unwrap();
     std::fs::write(&added.file, added.to_toml().unwrap()).unwrap();
-    meridian_node::folder::format(&added).unwrap();
+    meridian_node::data_dir::format(&added).unwrap();
 
     let (local_cluster, mut events) = start(dev_options(), in_process_launcher()).await.unwrap();
     let names: Vec<&str> = local_cluster.plan().nodes.iter().map(|node| node.name.as_str()).collect();

@@ -5,7 +5,7 @@ use clap::Args;
 use meridian_terminal::colour::Tone;
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::output::Page;
-use meridian_terminal::{human, moment, output};
+use meridian_terminal::{human, timestamp, output};
 use meridian_types::{ShardId, listed};
 use serde_json::{Value, json};
 
@@ -109,7 +109,7 @@ fn format_entry(entry: &ScannedEntry, names: &DiskNames) -> String {
                 "{shard} frame {}, epoch {}, {}: ",
                 header.seq,
                 header.log_epoch,
-                moment::format_utc(header.hlc.time().0)
+                timestamp::format_utc(header.hlc.time().0)
             );
             if header.events > 0 {
                 text += &format!(

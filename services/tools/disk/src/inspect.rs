@@ -12,7 +12,7 @@ use std::time::Duration;
 use meridian_metadata::StateMachine;
 use meridian_metadata::catalog::StreamRow;
 use meridian_metadata::placement::Placement;
-use meridian_node::folder::{self, Layout};
+use meridian_node::data_dir::{self, Layout};
 use meridian_node::lock::LockError;
 use meridian_storage::ReadOnlyDisk;
 use meridian_types::{Boot, Incarnation, Origin, RegionId, Seq, ShardId, ShardNo, StreamId, TenantId};
@@ -21,7 +21,7 @@ use nix::unistd::{AccessFlags, access};
 
 pub use meridian_metadata::catalog::Catalog;
 pub use meridian_metadata::{StoreError, StoredGroup};
-pub use meridian_node::folder::LostPart;
+pub use meridian_node::data_dir::LostPart;
 pub use meridian_shard::OpenPlan;
 pub use meridian_storage::index::IndexError;
 pub use meridian_storage::inspect::{
@@ -146,7 +146,7 @@ impl DataDirInspector {
         Ok(Self {
             root: root.to_owned(),
             lock_holder: lock_holder(root)?,
-            is_removed: folder::is_removed(root),
+            is_removed: data_dir::is_removed(root),
             identity,
             last_boot: DiskIdentity::last_boot(&volume),
             usage,
@@ -195,11 +195,11 @@ impl DataDirInspector {
         catalog: &Result<Option<StoredGroup<Catalog>>, StoreError>,
     ) -> Result<Vec<LostPart>, InspectError> {
         let io = |source| InspectError::Io { path: self.root.clone(), source };
-        let mut lost = folder::lost_raft_groups(&self.root, &*self.volume).map_err(io)?;
+        let mut lost = data_dir::lost_raft_groups(&self.root, &*self.volume).map_err(io)?;
         // An empty catalog that an earlier start created in place of a lost one also counts as lost.
         let is_blank =
             catalog.as_ref().is_ok_and(|found| found.as_ref().is_none_or(|group| group.applied == 0));
-        if is_blank && !lost.contains(&LostPart::Catalog) && folder::has_joined(&*self.volume).map_err(io)? {
+        if is_blank && !lost.contains(&LostPart::Catalog) && data_dir::has_joined(&*self.volume).map_err(io)? {
             lost.push(LostPart::Catalog);
         }
         Ok(lost)
@@ -296,7 +296,7 @@ fn diagnose_non_data_dir(root: &Path) -> InspectError {
     let mut nodes: Vec<String> = names
         .iter()
         .map(|name| root.join(name))
-        .filter(|dir| dir.is_dir() && folder::is_node_dir(dir))
+        .filter(|dir| dir.is_dir() && data_dir::is_node_dir(dir))
         .map(|dir| dir.display().to_string())
         .collect();
     nodes.sort();
@@ -305,7 +305,7 @@ fn diagnose_non_data_dir(root: &Path) -> InspectError {
     }
     // A new file system contains only `lost+found`.
     let is_empty = names.iter().all(|name| name == "lost+found");
-    if is_empty || folder::is_node_dir(root) {
+    if is_empty || data_dir::is_node_dir(root) {
         return missing_volume_error(root);
     }
     InspectError::NotDataDir(root.to_owned())
@@ -314,7 +314,7 @@ fn diagnose_non_data_dir(root: &Path) -> InspectError {
 /// The error for a node's directory without a volume, which distinguishes an unformatted directory from a lost volume.
 fn missing_volume_error(root: &Path) -> InspectError {
     let dir = root.to_owned();
-    match folder::non_volume_parts(root) {
+    match data_dir::non_volume_parts(root) {
         Ok(parts) if parts.is_empty() => InspectError::Empty(dir),
         Ok(_) => InspectError::Lost { dir, part: LostPart::Volume },
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => InspectError::PermissionDenied(dir),
@@ -323,7 +323,7 @@ fn missing_volume_error(root: &Path) -> InspectError {
 }
 
 fn lock_holder(root: &Path) -> Result<Option<String>, InspectError> {
-    folder::lock_holder(root).map_err(|error| match error {
+    data_dir::lock_holder(root).map_err(|error| match error {
         LockError::Io { dir, source } if source.kind() == io::ErrorKind::PermissionDenied => {
             InspectError::PermissionDenied(dir)
         }

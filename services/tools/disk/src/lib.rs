@@ -5,7 +5,7 @@
 
 mod entries;
 pub mod inspect;
-mod judge;
+mod diagnosis;
 mod names;
 mod overview;
 
@@ -16,7 +16,7 @@ use clap::{Args, Subcommand};
 use meridian_node::config::NodeConfig;
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::output;
-use meridian_terminal::reading::ReadProgress;
+use meridian_terminal::read_progress::ReadProgress;
 
 use self::entries::EntryFilter;
 use self::inspect::{DataDirInspector, SealedFilesReport, IdentityError, InspectError, DataDirContents, VolumeError};
@@ -136,9 +136,9 @@ fn check(args: &Check) -> Outcome {
     let report = match (parts, &data_dir.lock_holder) {
         (Some(parts), None) => {
             let names = DiskNames::new(&parts.catalog, config.as_ref());
-            judge::diagnose(&data_dir, &parts, config.as_ref(), &names)
+            diagnosis::diagnose(&data_dir, &parts, config.as_ref(), &names)
         }
-        _ => judge::diagnose_running(&data_dir, &read_finished(&data_dir), config.as_ref()),
+        _ => diagnosis::diagnose_running(&data_dir, &read_finished(&data_dir), config.as_ref()),
     };
     if args.json {
         output::json(&report)?;

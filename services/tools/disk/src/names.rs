@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use meridian_node::config::NodeConfig;
 use meridian_terminal::exit::Failure;
-use meridian_terminal::near;
+use meridian_terminal::suggest;
 use meridian_types::{Incarnation, Origin, RegionId, ShardId, StreamId, writer_name};
 
 use crate::inspect::{Catalog, StoreError, StoredGroup, region_names, stream_names};
@@ -72,7 +72,7 @@ impl DiskNames {
             ))),
             None => {
                 let names: Vec<&str> = self.regions.values().map(|(name, _)| name.as_str()).collect();
-                Err(near::unknown_region(origin, &names))
+                Err(suggest::unknown_region(origin, &names))
             }
         }
     }

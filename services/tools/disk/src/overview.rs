@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use meridian_terminal::colour::Tone;
 use meridian_terminal::output::Page;
-use meridian_terminal::{human, moment};
+use meridian_terminal::{human, timestamp};
 use meridian_types::{Lane, Offset, Seq, ShardId};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -274,7 +274,7 @@ fn shard_table(page: &mut Page, rows: &[ShardRow]) {
             row.applied,
             row.truncations,
             human::bytes(row.bytes),
-            or_dash(row.last_ms.map(moment::format_utc)),
+            or_dash(row.last_ms.map(timestamp::format_utc)),
             doubt.unwrap_or_default()
         ));
     }

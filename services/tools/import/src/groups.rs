@@ -9,10 +9,10 @@ use meridian_batch::group_ids;
 use meridian_sdk::{GroupScope, Reason, StartFrom, v1};
 use meridian_types::{Cursor, Lane, Offset, Partition, StreamName};
 
-use crate::choice::Selection;
+use crate::selection::Selection;
 use crate::error::{ImportError, none_if};
 use crate::kafka::{CommittedOffset, Group, TopicPartition};
-use crate::notes::{GroupRecord, JournalRecord};
+use crate::journal_entry::{GroupRecord, JournalRecord};
 use crate::offset_map::KafkaOffset;
 use crate::partition::{PartitionCopier, ImportContext};
 

@@ -16,7 +16,7 @@ use crate::copier::{PartitionCopiers, copy_from_broker};
 use crate::error::none_if;
 use crate::groups::{GroupStatus, GroupSync};
 use crate::kafka::{OffsetSpec, TopicPartition, Topic};
-use crate::notes::{JournalRecord, SourceTopic};
+use crate::journal_entry::{JournalRecord, SourceTopic};
 use crate::offset_map::KafkaOffset;
 use crate::partition::{PartitionCopier, ImportContext};
 use crate::plan::{ImportPlan, Planner, StreamState, TopicPlan, topic_partitions};

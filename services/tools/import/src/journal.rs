@@ -10,7 +10,7 @@ use tokio::sync::OnceCell;
 use uuid::Uuid;
 
 use crate::error::{ImportError, none_if};
-use crate::notes::{JournalState, JournalEntry, JournalRecord};
+use crate::journal_entry::{JournalState, JournalEntry, JournalRecord};
 use crate::offset_map::OffsetMap;
 
 /// The stream in which imports record their progress.

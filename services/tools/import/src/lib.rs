@@ -17,24 +17,24 @@
 //! Events are numbered in each partition as they are copied, and every run sends a given number with the same producer
 //! and sequence. The cluster therefore stores it only once, even if a killed run still has requests in flight.
 
-mod choice;
+mod selection;
 mod copier;
 mod error;
 mod groups;
 mod import;
 mod journal;
 mod kafka;
-mod notes;
+mod journal_entry;
 mod offset_map;
 mod partition;
 mod plan;
 mod properties;
 mod readiness;
 mod settings;
-mod sift;
+mod convert;
 mod tail;
 
-pub use choice::{Selection, Pattern};
+pub use selection::{Selection, Pattern};
 pub use error::ImportError;
 pub use groups::{GroupStatus, GroupState};
 pub use import::{Import, Progress, TopicProgress};

@@ -16,9 +16,9 @@ use uuid::Uuid;
 use crate::ImportError;
 use crate::journal::Journal;
 use crate::kafka::{OffsetSpec, KafkaClient, TopicPartition, FetchResult};
-use crate::notes::{CopiedCount, JournalRecord};
+use crate::journal_entry::{CopiedCount, JournalRecord};
 use crate::offset_map::{KafkaOffset, OffsetRun};
-use crate::sift::{FetchedRecords, ConvertError, ConvertedBatch, convert};
+use crate::convert::{FetchedRecords, ConvertError, ConvertedBatch, convert};
 use crate::tail::{self, ProducerSession, CopiedTail};
 
 /// Problems to skip that would otherwise stop the import.

@@ -10,11 +10,11 @@ use meridian_types::limits::{MESSAGE_BYTES_LABEL, PARTITIONS};
 use meridian_types::settings::{CleanupPolicy, Setting};
 use meridian_types::{Offset, Partition, StreamId};
 
-use crate::choice::Selection;
+use crate::selection::Selection;
 use crate::error::{ImportError, none_if};
 use crate::journal::{Journal, JOURNAL_STREAM};
 use crate::kafka::{TopicConfig, OffsetSpec, Group, KafkaClient, TopicPartition, Topic};
-use crate::notes::SourceTopic;
+use crate::journal_entry::SourceTopic;
 use crate::partition::{ImportContext, SkipOptions};
 use crate::settings::KafkaSettings;
 

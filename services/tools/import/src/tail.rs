@@ -8,7 +8,7 @@ use meridian_sdk::{Client, ConsumerOptions, Latest, StartFrom, StoredItem};
 use meridian_types::{Offset, Partition, ProducerEpoch, ProducerId};
 
 use crate::ImportError;
-use crate::notes::CopiedCount;
+use crate::journal_entry::CopiedCount;
 
 /// Imports use producer ids from this value up to twice it. Ids issued by nodes have the node's number in higher bits.
 const PRODUCER_ID_BASE: u64 = 1 << 47;

@@ -10,8 +10,8 @@ use meridian_types::limits::{EVENT_BYTES, LARGE_EVENT_BYTES, MESSAGE_BYTES_LABEL
 use meridian_types::there_are;
 
 use super::values::{SyntaxError, Next, Value, ValueSplitter};
-use super::{InputError, InputFormat, InputEvent, ReadOptions, fields, format, unpack};
-use crate::row;
+use super::{InputError, InputFormat, InputEvent, ReadOptions, fields, format, decode};
+use crate::event_json;
 
 const CHUNK_LINES: usize = 256;
 const CHUNK_BYTES: usize = 128 * 1024;
@@ -37,8 +37,8 @@ pub enum ReadEnd {
 /// Reads events from a byte stream.
 pub struct EventReader {
     /// The raw input. The first read detects its compression and encoding, and moves it to `text`.
-    raw: Option<unpack::BoxedReader>,
-    text: Option<unpack::BoxedReader>,
+    raw: Option<decode::BoxedReader>,
+    text: Option<decode::BoxedReader>,
     buffer: Vec<u8>,
     values: ValueSplitter,
     /// Read options. An `Auto` format is resolved by the first event.
@@ -55,7 +55,7 @@ pub struct EventReader {
 
 impl EventReader {
     /// Creates a reader. No input is read until the first chunk is requested.
-    pub fn new(bytes: unpack::BoxedReader, options: ReadOptions, is_buffering: Arc<AtomicBool>) -> Self {
+    pub fn new(bytes: decode::BoxedReader, options: ReadOptions, is_buffering: Arc<AtomicBool>) -> Self {
         let max_event_bytes = options.max_event_bytes.unwrap_or(EVENT_BYTES);
         Self {
             raw: Some(bytes),
@@ -133,7 +133,7 @@ impl EventReader {
 
     fn fill(&mut self) -> io::Result<()> {
         if let Some(bytes) = self.raw.take() {
-            self.text = Some(unpack::utf8_reader(bytes)?);
+            self.text = Some(decode::utf8_reader(bytes)?);
         }
         let Some(text) = &mut self.text else { return Ok(()) };
         loop {
@@ -158,12 +158,12 @@ impl EventReader {
         let ReadOptions { fields, format, headers, trace, .. } = &mut self.options;
         if *format == InputFormat::Auto {
             // A requested field refers to the JSON object itself, so do not detect metadata in that case.
-            let is_row = fields.key.is_none() && fields.time.is_none() && row::is_metadata_row(&text);
+            let is_row = fields.key.is_none() && fields.time.is_none() && event_json::is_metadata_row(&text);
             *format = if is_row { InputFormat::WithMetadata } else { InputFormat::Verbatim };
         }
         let mut event = match *format {
             InputFormat::WithMetadata => {
-                let event = row::parse(&text).map_err(|error| invalid(error.to_string()))?;
+                let event = event_json::parse(&text).map_err(|error| invalid(error.to_string()))?;
                 let Some(event) = event else { return Ok(None) };
                 event
             }

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use bytes::Bytes;
-use meridian_terminal::moment;
+use meridian_terminal::timestamp;
 use meridian_types::Timestamp;
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
@@ -78,7 +78,7 @@ impl FieldNames {
         if let (Some(raw), Some(name)) = (time, &self.time) {
             let time_error = |reason| ValueError::Time(name.clone(), reason);
             let text = raw_to_bytes(raw)?;
-            let time = text.map(|text| moment::parse_absolute(&String::from_utf8_lossy(&text)));
+            let time = text.map(|text| timestamp::parse_absolute(&String::from_utf8_lossy(&text)));
             values.time = time.transpose().map_err(time_error)?;
         }
         Ok(values)

@@ -6,8 +6,8 @@
 mod events;
 pub mod fields;
 mod format;
-pub mod row;
-mod unpack;
+pub mod event_json;
+mod decode;
 mod values;
 
 use std::fs::File;
@@ -94,7 +94,7 @@ pub struct Input {
     pub has_metadata: Arc<AtomicBool>,
     /// Whether events are being buffered until one has the requested field.
     pub is_buffering: Arc<AtomicBool>,
-    bytes: unpack::BoxedReader,
+    bytes: decode::BoxedReader,
 }
 
 impl Input {

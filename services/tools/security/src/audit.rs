@@ -9,7 +9,7 @@ use meridian_sdk::{Consumer, ConsumerOptions, Item, StartFrom};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::human::escape;
 use meridian_terminal::signals::Signals;
-use meridian_terminal::{human, moment, output};
+use meridian_terminal::{human, timestamp, output};
 use meridian_types::{TenantName, Timestamp};
 use serde_json::Value;
 
@@ -36,7 +36,7 @@ pub struct Args {
 }
 
 fn parse_moment(text: &str) -> Result<Timestamp, String> {
-    moment::parse(text, jiff::Timestamp::now())
+    timestamp::parse(text, jiff::Timestamp::now())
 }
 
 pub async fn run(args: Args) -> Outcome {
@@ -165,7 +165,7 @@ fn format_record(record: &Record) -> String {
     if event.details != Value::Null {
         outcome += &format!("  {}", escape(&event.details.to_string()));
     }
-    format_columns([&moment::format_utc(record.started_ms), &principal, &source, &call, &resource], &outcome)
+    format_columns([&timestamp::format_utc(record.started_ms), &principal, &source, &call, &resource], &outcome)
 }
 
 fn format_columns([time, principal, source, call, resource]: [&str; 5], outcome: &str) -> String {

@@ -9,7 +9,7 @@ use meridian_access::PrincipalName;
 use meridian_node::certificates::{self, AuthorityDir, IssuedCertificate};
 use meridian_node::config::TlsSection;
 use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::{human, moment, output};
+use meridian_terminal::{human, timestamp, output};
 use meridian_tls::{CertificateNames, NodeName, Subject};
 use meridian_types::{ClusterUuid, NodeId};
 use serde::Deserialize;
@@ -187,7 +187,7 @@ impl CaDirArgs {
         if let Some(expiry) = issued.iter().find_map(|issued| issued.capped_expiry) {
             eprintln!(
                 "the new certificates are valid only until {}, because the CA expires then",
-                moment::format_utc(unix_millis(expiry))
+                timestamp::format_utc(unix_millis(expiry))
             );
         }
     }
@@ -392,8 +392,8 @@ fn show(args: &Show) -> Outcome {
         output::line(format_args!(
             "{}: {names}, {state}, from {} until {}, serial number {}",
             file.display(),
-            moment::format_utc(from),
-            moment::format_utc(until),
+            timestamp::format_utc(from),
+            timestamp::format_utc(until),
             names.serial_text()
         ))?;
     }

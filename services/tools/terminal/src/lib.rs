@@ -3,11 +3,11 @@
 pub mod colour;
 pub mod exit;
 pub mod human;
-pub mod moment;
-pub mod near;
+pub mod timestamp;
+pub mod suggest;
 pub mod output;
 pub mod private_file;
-pub mod question;
-pub mod reading;
+pub mod prompt;
+pub mod read_progress;
 pub mod signals;
 pub mod table;

@@ -8,9 +8,9 @@
 //! devices are not supported.
 
 mod faults;
-mod image;
+mod page_cache;
 mod names;
-mod serve;
+mod fuse;
 mod tree;
 
 use std::path::{Path, PathBuf};
@@ -22,10 +22,10 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
 use crate::shell::run;
-use crate::trouble::{Context as _, ChaosError};
+use crate::error::{Context as _, ChaosError};
 
 pub use faults::ReleaseMode;
-use serve::FuseAdapter;
+use fuse::FuseAdapter;
 use tree::FileTree;
 
 /// File system name in the mount table, used to find leftover mounts.

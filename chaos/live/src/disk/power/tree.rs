@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use rand::Rng;
 
 use super::faults::{SyncOutcome, SyncFaults};
-use super::image::{BackingStore, PageCache, BlockLoss};
+use super::page_cache::{BackingStore, PageCache, BlockLoss};
 use super::names::{TRASH_DIR, NameTable};
 
 /// FUSE's inode number for the root, regardless of the backing inode.

@@ -15,7 +15,7 @@ use crate::operate::overview::get_node::describe_node;
 use crate::operate::overview::get_world::cluster_overview;
 use meridian_reads::digest_progress::DigestProgress;
 use meridian_reads::digests::{parse_ranges, unknown_origin};
-use meridian_reads::node_word::inbound_links;
+use meridian_reads::node_report::inbound_links;
 
 /// Implements ClusterService.
 pub(crate) struct ClusterApi(pub Admin);

@@ -17,11 +17,11 @@ use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::admin::Admin;
-use crate::operate::overview::own_region::fetch_node_report;
+use crate::operate::overview::local_region::fetch_node_report;
 use meridian_gateway::subscribe::subscription::stalls::describe_skip;
 use meridian_gateway::subscribe::subscription::stalls::describe_transaction;
 use meridian_overview::review_skip;
-use meridian_reads::own_replicas::run_blocking;
+use meridian_reads::local_replicas::run_blocking;
 use meridian_transport::metrics::SourceLabel;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use super::stream_message::stream_to_wire as stream_message;
 use crate::admin::Admin;
-use meridian_gateway::admission::admit::no_pending_deletion;
+use meridian_gateway::admission::resolve::no_pending_deletion;
 use meridian_transport::pages::PageBudget;
 
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);

@@ -11,7 +11,7 @@ use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::MissedTickBehavior;
 
 use crate::admin::Admin;
-use meridian_reads::elsewhere::RemoteRange;
+use meridian_reads::remote_ranges::RemoteRange;
 use meridian_transport::metrics::RegionLabel;
 use meridian_transport::pages::PageBudget;
 

@@ -4,7 +4,7 @@
 
 pub mod deletions;
 pub mod gaps;
-mod outlook;
+mod disk_forecast;
 pub(crate) mod retention;
 pub(crate) mod settings;
 mod stream_message;

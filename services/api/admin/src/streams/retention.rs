@@ -15,8 +15,8 @@ use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
 use crate::admin::Admin;
-use crate::streams::outlook;
-use crate::streams::outlook::disk_full_at;
+use crate::streams::disk_forecast;
+use crate::streams::disk_forecast::disk_full_at;
 use crate::streams::settings::parse_settings;
 use meridian_gateway::subscribe::latest::latest_cursor;
 use meridian_gateway::subscribe::uneven_drops::record_uneven_trim;
@@ -200,7 +200,7 @@ impl Admin {
         let disk_full_at_ms = match limits {
             Some((max_age_ms, most_bytes)) => {
                 let oldest = retained.iter().filter_map(|retained| retained.oldest).min();
-                let usage = outlook::RetentionUsage {
+                let usage = disk_forecast::RetentionUsage {
                     bytes: retained.iter().map(|retained| retained.extent.bytes).sum(),
                     age_ms: oldest.map_or(0, |oldest| now.0.saturating_sub(oldest.0)),
                     max_age_ms,

@@ -53,7 +53,7 @@ pub fn replace(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::census::CompactionPlan;
+    use crate::compaction::CompactionPlan;
 
     fn groups(leader: &str) -> Vec<v1::StoredKafkaGroup> {
         let classic = v1::StoredClassicGroup { leader: leader.to_owned(), ..Default::default() };

@@ -11,7 +11,7 @@ use std::time::Instant;
 use meridian_types::{Lane, Offset};
 
 use super::clock::{Clock, Tick};
-use super::texts::{StringId, StringPool};
+use super::string_pool::{StringId, StringPool};
 
 /// Pages are small because each is written whole and replicated to all regions.
 const JOBS_PER_PAGE: usize = 16;

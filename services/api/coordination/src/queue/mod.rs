@@ -7,22 +7,22 @@
 //! Events that were never tried are not stored, but read again from the stream. Only a read-ahead buffer of them is in
 //! memory.
 
-mod burial;
+mod dead_lettering;
 mod clock;
 mod isolation;
 pub mod jobs;
 mod keys;
 pub mod lanes;
-pub mod letters;
+pub mod dead_letters;
 mod losses;
 mod merge;
 mod progress;
 pub mod redrive;
 mod retention;
 pub mod rows;
-mod seen;
-pub mod shown;
-mod texts;
+mod arrival_times;
+pub mod status;
+mod string_pool;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -36,11 +36,11 @@ use meridian_wire::v1;
 use self::jobs::{Job, JobTable, KeyHash, EventPosition, JobState};
 use self::keys::KeyOrder;
 use self::lanes::{LaneDemand, LaneFilter, ReadyList};
-use self::letters::DeadLetters;
+use self::dead_letters::DeadLetters;
 use self::progress::LaneProgress;
-use self::seen::{MAX_SPANS_BYTES, ArrivalTimes};
-pub use self::texts::worker_key;
-use self::texts::worker_name;
+use self::arrival_times::{MAX_SPANS_BYTES, ArrivalTimes};
+pub use self::string_pool::worker_key;
+use self::string_pool::worker_name;
 use super::group::Now;
 use super::queue_settings::Settings;
 

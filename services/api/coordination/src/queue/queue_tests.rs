@@ -9,7 +9,7 @@ use meridian_wire::v1::get_queued_event_response::State;
 use proptest::prelude::*;
 
 use super::jobs::MAX_JOBS;
-use super::letters::{DeadLetterBatch, RedriveResult};
+use super::dead_letters::{DeadLetterBatch, RedriveResult};
 use super::progress::{CHUNK_EVENTS, MAX_CHUNKS};
 use super::redrive::{RedriveEntry, RedriveStep, RedriveBatch};
 use super::rows::QueueLoader;

@@ -8,7 +8,7 @@ use meridian_types::{Cursor, Lane, Offset, StreamId};
 
 use super::Queue;
 use super::jobs::{Job, KeyHash, EventPosition, JobState};
-use super::letters::{RedriveCall, DeadLetterStream, RedriveResult};
+use super::dead_letters::{RedriveCall, DeadLetterStream, RedriveResult};
 use super::losses::Loss;
 
 /// One of this queue's dead letters, read for a redrive.

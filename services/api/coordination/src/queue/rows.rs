@@ -15,10 +15,10 @@ use meridian_wire::{Message as _, v1};
 use v1::stored_job::State;
 
 use super::jobs::{Job, KeyHash, EventPosition, JobState};
-use super::letters::{RedriveCall, DeadLetterStream, DeadLetterBatch, DeadLetters, RedriveResult, Replay};
+use super::dead_letters::{RedriveCall, DeadLetterStream, DeadLetterBatch, DeadLetters, RedriveResult, Replay};
 use super::losses::Losses;
 use super::progress::{MAX_CHUNKS, LaneProgress};
-use super::texts::StringId;
+use super::string_pool::StringId;
 use super::{Queue, LaneState};
 use crate::group::Now;
 use crate::queue_settings::{Settings, MAX_DELAY_MS};

@@ -12,7 +12,7 @@ use meridian_types::Timestamp;
 use meridian_wire::ApiError;
 
 use super::credentials::{AuthError, parse_client_principal, authenticate_session};
-use crate::admission::key_use::record_key_use;
+use crate::admission::key_usage::record_key_use;
 use crate::gateway::Gateway;
 use crate::gateway::caller::SessionCredential;
 

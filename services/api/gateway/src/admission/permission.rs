@@ -10,7 +10,7 @@ use meridian_wire::{ApiError, PRINCIPAL_KEY, Reason};
 use parking_lot::Mutex;
 
 use super::credentials::{AuthError, authenticate, revalidate};
-use crate::admission::key_use::record_key_use;
+use crate::admission::key_usage::record_key_use;
 use crate::gateway::Gateway;
 use crate::gateway::caller::{Caller, AuthenticatedCaller, AuthMethod};
 use meridian_transport::connections::Connection;

@@ -18,7 +18,7 @@ use tower::Service;
 
 use crate::audit::request::{AuditContext, NewKeyId, summarise, truncate};
 use crate::gateway::Gateway;
-use crate::gateway::incoming::CallContext;
+use crate::gateway::call_context::CallContext;
 
 /// Maximum length of an error message in an audit record.
 const MAX_MESSAGE_CHARS: usize = 500;

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use crate::audit::changes::CallOutcome;
 use crate::gateway::Gateway;
 use crate::gateway::caller::Caller;
-use crate::own_events::publish_system_events;
+use crate::system_events::publish_system_events;
 
 /// Timeout for storing a record that a change waits for. Roughly the duration of an election.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(3);

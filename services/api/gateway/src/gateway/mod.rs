@@ -1,18 +1,18 @@
 //! The state of the gateway: limits shared by all clients, quotas, and the context of the current call.
 
-pub mod audience;
+pub mod shared_readers;
 pub mod budgets;
 pub(crate) mod busiest_streams;
 pub mod caller;
-mod delivery_turns;
-pub(crate) mod grown_streams;
-pub(crate) mod incoming;
+mod delivery_scheduler;
+pub(crate) mod partition_increases;
+pub(crate) mod call_context;
 pub mod producer_ids;
 pub mod quota_table;
-pub(crate) mod refusals;
+pub(crate) mod denials;
 pub mod stream_counts;
-pub(crate) mod subscriber_places;
-pub mod tally;
+pub(crate) mod subscriber_slots;
+pub mod usage_counters;
 pub mod used_keys;
 
 use std::ops::Deref;
@@ -27,18 +27,18 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::{Response, Status};
 
-use self::audience::SharedReaders;
+use self::shared_readers::SharedReaders;
 use self::budgets::Budgets;
 use self::caller::Caller;
-use self::delivery_turns::DeliveryScheduler;
-use self::grown_streams::PartitionIncreases;
-use self::incoming::CallContext;
+use self::delivery_scheduler::DeliveryScheduler;
+use self::partition_increases::PartitionIncreases;
+use self::call_context::CallContext;
 use self::producer_ids::ProducerIds;
 use self::quota_table::QuotaTable;
-use self::refusals::DenialAggregator;
+use self::denials::DenialAggregator;
 use self::stream_counts::StreamCounts;
-use self::subscriber_places::SubscriberSlots;
-use self::tally::UsageCounters;
+use self::subscriber_slots::SubscriberSlots;
+use self::usage_counters::UsageCounters;
 use self::used_keys::UsedKeys;
 use meridian_transport::byte_budget::ByteBudget;
 use meridian_transport::metering::MeteringLayer;

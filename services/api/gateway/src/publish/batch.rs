@@ -17,11 +17,11 @@ use tokio::time::Instant;
 
 use crate::gateway::Gateway;
 use crate::gateway::quota_table::limit::LimitKind;
-use crate::gateway::tally::PendingBatchUsage;
+use crate::gateway::usage_counters::PendingBatchUsage;
 pub use crate::publish::limits::BatchSource;
 use crate::publish::limits::batch_limits;
 use crate::publish::sent_batch::SentBatch;
-use crate::quotas::counting::meter_publish;
+use crate::quotas::accounting::meter_publish;
 use meridian_transport::byte_budget::BytePermit;
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);

@@ -22,9 +22,9 @@ use crate::gateway::quota_table::limit::{LimitKind, PUBLISH_LIMITS};
 use crate::publish::batch::{
     AckPolicy, BatchMemory, CheckedBatch, EnqueueError, QueuedBatch, BatchSource, deadline, publish_error, queue_full,
 };
-use crate::publish::pending_answers::{BatchReply, Deadlines, PendingResponse};
-use crate::quotas::counting::meter_publish;
-use crate::quotas::holding::MAX_THROTTLE;
+use crate::publish::pending_responses::{BatchReply, Deadlines, PendingResponse};
+use crate::quotas::accounting::meter_publish;
+use crate::quotas::throttle::MAX_THROTTLE;
 use meridian_transport::byte_budget::BytePermit;
 use meridian_transport::request_messages::RequestStream;
 use meridian_transport::response_stream::ResponseStream;

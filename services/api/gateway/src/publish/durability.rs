@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use crate::gateway::Gateway;
 use crate::publish::batch::deadline;
-use meridian_reads::own_replicas::run_blocking;
+use meridian_reads::local_replicas::run_blocking;
 
 /// The position of a frame in a shard that this region writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -14,7 +14,7 @@ use crate::publish::batch::{AckPolicy, BatchMemory, BatchSource, batch_error, de
 use crate::publish::idempotent::publish_idempotent;
 use crate::publish::idempotent::{Candidates, partition_of};
 use crate::publish::limits::batch_limits;
-use crate::quotas::holding::UNARY_GRACE;
+use crate::quotas::throttle::UNARY_GRACE;
 use meridian_transport::byte_budget::BytePermit;
 use meridian_transport::call_limits::{BATCH_OVERHEAD_BYTES, RESERVED_PUBLISH_BATCHES};
 use meridian_transport::request_messages::RequestMessage;

@@ -8,5 +8,5 @@ pub mod durability;
 pub(crate) mod events;
 pub(crate) mod idempotent;
 pub mod limits;
-pub(crate) mod pending_answers;
+pub(crate) mod pending_responses;
 pub(crate) mod sent_batch;

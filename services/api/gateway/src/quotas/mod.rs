@@ -2,5 +2,5 @@
 //!
 //! A caller never waits while it holds bytes of a memory budget that other callers need.
 
-pub mod counting;
-pub mod holding;
+pub mod accounting;
+pub mod throttle;

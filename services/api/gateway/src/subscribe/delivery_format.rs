@@ -12,7 +12,7 @@ use meridian_wire::{ApiError, Message as _, Reason, v1};
 use v1::subscribe_response::Response as Out;
 use v1::subscribe_start::{Format, From};
 
-use crate::gateway::audience::ResponseForm;
+use crate::gateway::shared_readers::ResponseForm;
 use crate::subscribe::newest_by_key::{NewestByKey, EventPosition};
 use crate::subscribe::time_filter::TimeFilter;
 use meridian_reads::lane_read::LaneBatch;

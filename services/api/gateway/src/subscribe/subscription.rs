@@ -2,7 +2,7 @@
 //! are read from other nodes under the same budget, so a slow reader blocks nothing on those nodes.
 
 mod deliver;
-mod learn;
+mod key_scan;
 mod merge;
 mod quota;
 pub mod stalls;
@@ -22,26 +22,26 @@ use v1::subscribe_request::Request as In;
 use v1::subscribe_response::Response as Out;
 use v1::subscribe_start::From;
 
-use self::learn::KeyIndex;
+use self::key_scan::KeyIndex;
 use self::merge::MergeState;
-use crate::admission::admit::recreated_error;
+use crate::admission::resolve::recreated_error;
 use crate::gateway::Gateway;
-use crate::gateway::audience::StreamReaders;
+use crate::gateway::shared_readers::StreamReaders;
 use crate::gateway::quota_table::account::Throttle;
 use crate::gateway::quota_table::limit::LimitKind;
-use crate::gateway::subscriber_places::SubscriberSlot;
-use crate::quotas::counting::meter_read;
-use crate::quotas::holding::UNARY_GRACE;
-use crate::subscribe::awaited_repairs::PendingRepairs;
+use crate::gateway::subscriber_slots::SubscriberSlot;
+use crate::quotas::accounting::meter_read;
+use crate::quotas::throttle::UNARY_GRACE;
+use crate::subscribe::pending_repairs::PendingRepairs;
 use crate::subscribe::credits::{CreditSource, request_error};
-use crate::subscribe::delivered::DeliveryTracker;
+use crate::subscribe::delivery_tracker::DeliveryTracker;
 use crate::subscribe::delivery_format::DeliveryFormat;
 use crate::subscribe::newest_by_key::NewestByKey;
-use crate::subscribe::packing::{ResponseChunk, ResponsePacker};
+use crate::subscribe::response_packer::{ResponseChunk, ResponsePacker};
 use crate::subscribe::read_plan::{SourceChange, ReadPlan};
-use crate::subscribe::rest::linger_for;
+use crate::subscribe::linger::linger_for;
 use crate::subscribe::uneven_drops::unevenly_dropped_lanes;
-use meridian_reads::elsewhere::MissingHistory;
+use meridian_reads::remote_ranges::MissingHistory;
 use meridian_reads::extents::Extent;
 use meridian_reads::gap_search::LocalGap;
 use meridian_reads::lane_reader::HoldingsCache;

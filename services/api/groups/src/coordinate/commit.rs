@@ -7,7 +7,7 @@ use meridian_types::{Cursor, Lane, Origin, Partition};
 use meridian_wire::{ApiError, Reason, v1};
 
 use super::GroupCall;
-use crate::refusals::{RETRY_AFTER, invalid, not_persisted};
+use crate::errors::{RETRY_AFTER, invalid, not_persisted};
 
 /// Maximum total size of a group's offset metadata, which is returned in a single message.
 const MAX_METADATA_BYTES: usize = 1 << 20;

@@ -4,7 +4,7 @@ use meridian_coordination::group::Group;
 use meridian_wire::{ApiError, Reason};
 
 use super::super::protection::unprotect_hint;
-use super::super::refusals::not_found;
+use super::super::errors::not_found;
 use super::{GroupCall, active_elsewhere_error};
 
 impl GroupCall<'_> {

@@ -6,8 +6,8 @@ use meridian_coordination::queue::Queue;
 use meridian_coordination::queue_settings::{resolve, millis};
 use meridian_wire::{ApiError, Reason, v1};
 
-use super::super::queue::desk::lease_lost;
-use super::super::refusals::{RETRY_AFTER, invalid};
+use super::super::queue::handle::lease_lost;
+use super::super::errors::{RETRY_AFTER, invalid};
 use super::{GroupCall, MAX_GLOBAL_WAIT};
 use crate::queue::exposure::exposes_dead_letters;
 use crate::runtime::coordinator::ActiveRegion;

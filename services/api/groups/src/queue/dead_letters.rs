@@ -8,7 +8,7 @@ use bytes::Bytes;
 use meridian_batch::{Limits, Producer, Record, Sequence, decode, outside_transaction};
 use meridian_coordination::queue::key_hash;
 use meridian_coordination::queue::jobs::EventPosition;
-use meridian_coordination::queue::letters::{DeadLetterStream, DeadLetterInfo, DeadLetterBatch, parse_dead_letter};
+use meridian_coordination::queue::dead_letters::{DeadLetterStream, DeadLetterInfo, DeadLetterBatch, parse_dead_letter};
 use meridian_coordination::queue::redrive::{RedriveEntry, RedriveStep, RedriveBatch};
 use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::catalog::{Change, CreateStream, Outcome, StreamRow, StreamSettings};
@@ -18,9 +18,9 @@ use meridian_types::{Cursor, Hlc, Lane, Offset, Partition, ProducerEpoch, Stream
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
-use super::desk::QueueHandle;
-use super::events_at::FetchedEvents;
-use super::letter_batch::{DraftBatch, TARGET_BATCH_BYTES, into_event, is_complete};
+use super::handle::QueueHandle;
+use super::fetch::FetchedEvents;
+use super::dead_letter_batch::{DraftBatch, TARGET_BATCH_BYTES, into_event, is_complete};
 use meridian_gateway::publish::batch::{AckPolicy, BatchSource, batch_error};
 use meridian_gateway::publish::limits::batch_limits;
 use meridian_reads::lane_read::{LaneBatch, damaged};

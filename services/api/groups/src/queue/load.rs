@@ -12,7 +12,7 @@ use meridian_wire::ApiError;
 
 use crate::manager::GroupManager;
 use crate::runtime::memory::{GroupMemory, MemoryReservation};
-use meridian_reads::kept_rows::RowQuery;
+use meridian_reads::state_rows::RowQuery;
 
 /// Rows per page. This many rows of a queue always fit into one message.
 const PAGE_ROWS: usize = 100;

@@ -3,16 +3,16 @@
 //!
 //! A state change, such as a lease, is reported only after the log has persisted it.
 
-pub mod care;
+pub mod maintenance;
 mod dead_letters;
-pub mod desk;
-mod events_at;
+pub mod handle;
+mod fetch;
 pub(crate) mod exposure;
-mod letter_batch;
+mod dead_letter_batch;
 pub(crate) mod load;
 mod reader;
 mod receive;
 mod restore;
 pub mod retention;
 mod transactions;
-pub mod wake;
+pub mod resume;

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use v1::subscribe_response::Response as Out;
 use v1::subscribe_start::{Format, From};
 
-use super::desk::QueueHandle;
+use super::handle::QueueHandle;
 use crate::runtime::coordinator::QueueState;
 use meridian_gateway::subscribe::subscription::{DeliveryOrder, open_with_auto_credit};
 

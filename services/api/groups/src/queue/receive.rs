@@ -14,11 +14,11 @@ use meridian_types::Lane;
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
-use super::super::refusals::{RETRY_AFTER, not_leader};
-use super::desk::{QueueHandle, encode_lease};
-use super::events_at::FetchedEvents;
+use super::super::errors::{RETRY_AFTER, not_leader};
+use super::handle::{QueueHandle, encode_lease};
+use super::fetch::FetchedEvents;
 use crate::runtime::coordinator::GroupCell;
-use crate::runtime::keeper::WriteTicket;
+use crate::runtime::row_writer::WriteTicket;
 
 /// No more events are added to a response once it reaches this size.
 const TARGET_RESPONSE_BYTES: usize = 2 << 20;

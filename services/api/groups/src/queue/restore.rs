@@ -6,8 +6,8 @@ use meridian_coordination::queue::jobs::EventPosition;
 use meridian_types::{Lane, Offset};
 use meridian_wire::{ApiError, Reason, v1};
 
-use super::desk::QueueHandle;
-use crate::refusals::invalid;
+use super::handle::QueueHandle;
+use crate::errors::invalid;
 
 impl QueueHandle {
     /// Applies a RestoreQueue request at the queue's coordinator.

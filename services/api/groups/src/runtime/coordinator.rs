@@ -17,7 +17,7 @@ use meridian_types::{Clock, LeaderEpoch, RegionId, ShardId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, OnceCell, watch};
 
-use super::keeper::{COMMIT_TIMEOUT, RowWriter, CommitError, WriteTicket};
+use super::row_writer::{COMMIT_TIMEOUT, RowWriter, CommitError, WriteTicket};
 use super::last_stored::LatestHlcs;
 use super::memory::{GroupMemory, MemoryReservation, estimate_group_bytes};
 use super::waiters::Waiters;

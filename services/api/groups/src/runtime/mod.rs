@@ -4,8 +4,8 @@
 //! The decision logic is in `meridian_coordination`.
 
 pub mod coordinator;
-pub(crate) mod keeper;
+pub(crate) mod row_writer;
 pub mod last_stored;
 pub mod memory;
-pub mod outlooks;
+pub mod catch_up;
 pub(crate) mod waiters;

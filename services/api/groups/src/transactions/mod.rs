@@ -3,8 +3,8 @@
 //! A response is sent only after the state that it reports is persisted. A transaction is decided by its stored row:
 //! from then on, whichever node leads the shard applies the outcome to its lanes and groups.
 
-mod ending;
-pub mod watch;
+mod completion;
+pub mod monitor;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,12 +20,12 @@ use v1::ask_group_response::Answer;
 use v1::transaction_request::Ask as GroupCall;
 use v1::transaction_response::Refusal;
 
-use super::find::wait_applied;
+use super::lookup::wait_applied;
 use super::group_service::unexpected_response;
-use super::refusals::not_persisted;
+use super::errors::not_persisted;
 use crate::manager::GroupManager;
 use crate::runtime::coordinator::Coordinator;
-use crate::runtime::keeper::WriteTicket;
+use crate::runtime::row_writer::WriteTicket;
 
 /// Maximum time that a response waits for a transaction to complete everywhere. The producer can then read its own
 /// events and start the next transaction immediately.

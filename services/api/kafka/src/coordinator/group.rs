@@ -21,10 +21,10 @@ use tokio::sync::{Notify, oneshot};
 use tokio_util::sync::CancellationToken;
 use v1::stored_kafka_group::Protocol as StoredProtocol;
 
-use super::seat::{MemberSession, ProxyStatus, ProxyMember};
+use super::proxy_member::{MemberSession, ProxyStatus, ProxyMember};
 use super::{MAX_GROUPS_BYTES, GroupName};
-use crate::bus::Caller;
-use crate::refusals;
+use crate::backend::Caller;
+use crate::error_codes;
 
 /// How long the first member waits for the backend to confirm that the group may run in this region.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(3);
@@ -608,7 +608,7 @@ async fn run_proxy<C: Caller>(group: Weak<Group<C>>, proxy: Arc<ProxyMember>) {
                 let reason = match error.reason {
                     // The native group of this name is a work queue.
                     Reason::InvalidArgument => ResponseError::InconsistentGroupProtocol,
-                    _ => refusals::group_error(&error),
+                    _ => error_codes::group_error(&error),
                 };
                 // A proxy member that has joined keeps its partitions until its session times out.
                 if !matches!(proxy.status(), ProxyStatus::Joined { .. }) {

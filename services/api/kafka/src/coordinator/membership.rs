@@ -16,8 +16,8 @@ use tokio::sync::OnceCell;
 
 use super::group::{Group, Shared};
 use super::{MAX_GROUPS_BYTES, GroupName};
-use crate::bus::Caller;
-use crate::refusals;
+use crate::backend::Caller;
+use crate::error_codes;
 
 /// A group without members is dropped from memory after this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -54,7 +54,7 @@ impl<C: Caller> Membership<C> {
         let load = || async {
             let request = v1::KafkaMembershipRequest::default();
             let stored = caller.membership(self.name.name.as_str(), request).await;
-            let stored = stored.map_err(|error| refusals::group_error(&error))?;
+            let stored = stored.map_err(|error| error_codes::group_error(&error))?;
             for group in stored.groups {
                 self.add(&mut self.groups.lock()).restore(group);
             }
@@ -102,7 +102,7 @@ impl<C: Caller> Membership<C> {
                     self.shared.unloaded.cancel();
                     return Err(ResponseError::NotCoordinator);
                 }
-                Err(error) => return Err(refusals::group_error(&error)),
+                Err(error) => return Err(error_codes::group_error(&error)),
             }
         }
         self.saved_revision.store(revision, Ordering::SeqCst);

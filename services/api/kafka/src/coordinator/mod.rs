@@ -7,7 +7,7 @@
 pub(crate) mod group;
 pub(crate) mod membership;
 pub(crate) mod patterns;
-pub(crate) mod seat;
+pub(crate) mod proxy_member;
 pub(crate) mod share;
 
 use std::collections::HashMap;
@@ -20,13 +20,13 @@ use meridian_coordination::kafka::claims::{Claim, Claims};
 use meridian_types::{StreamName, TenantName};
 use parking_lot::Mutex;
 
-use crate::bus::Caller;
-use crate::{group_ids, refusals};
+use crate::backend::Caller;
+use crate::{group_ids, error_codes};
 use group::{Group, Members};
 use membership::Membership;
 use patterns::PatternCache;
 use share::ShareGroups;
-use share::room::MemoryBudget;
+use share::budget::MemoryBudget;
 
 /// Memory limit for all groups on a node. Beyond it, new joins are rejected.
 const MAX_GROUPS_BYTES: usize = 64 << 20;
@@ -53,7 +53,7 @@ impl GroupName {
         if caller.coordinator(name.as_str()) != Some(caller.cluster_info().local_node) {
             return Err(ResponseError::NotCoordinator);
         }
-        let tenant = caller.tenant().map_err(|error| refusals::group_error(&error))?;
+        let tenant = caller.tenant().map_err(|error| error_codes::group_error(&error))?;
         Ok(Self { tenant, name })
     }
 

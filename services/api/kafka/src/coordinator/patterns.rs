@@ -12,7 +12,7 @@ use meridian_coordination::kafka::modern::PatternMatch;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::bus::{Caller, StreamNames, ViewKey};
+use crate::backend::{Caller, StreamNames, ViewKey};
 use crate::topic::names;
 use crate::topic::pattern::{PatternError, Pattern};
 

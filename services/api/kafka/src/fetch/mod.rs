@@ -1,7 +1,7 @@
 //! Handles Fetch: reads the partitions of a client's fetch session, and waits for `min_bytes`.
 
 mod aborted;
-mod gathering;
+mod collector;
 mod request;
 #[cfg(test)]
 mod tests;
@@ -17,8 +17,8 @@ use meridian_types::Offset;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::bus::{Caller, Extent, Direction};
-use crate::fetch::gathering::{FetchCollector, MemoryPermits, PartitionRead};
+use crate::backend::{Caller, Extent, Direction};
+use crate::fetch::collector::{FetchCollector, MemoryPermits, PartitionRead};
 use crate::fetch::request::{FetchOptions, session_request};
 use crate::fetch_sessions::{TopicRef, PartitionKey, FetchSessions, PartitionResponses, FetchParams};
 use crate::gap_notices::GapNotices;

@@ -17,16 +17,16 @@ use meridian_coordination::kafka::classic::MemberIds;
 use meridian_types::{Cursor, Lane, Offset, StreamId, StreamName};
 use meridian_wire::{ApiError, Reason, v1};
 
-use super::bus_groups::{run_concurrently, stream_ref};
+use super::native_groups::{run_concurrently, stream_ref};
 use super::owned_str;
 use super::notes::{self, CommittedOffset};
 use crate::coordinator::GroupName;
 use crate::coordinator::group::Group;
-use crate::coordinator::seat::{ProxyStatus, ProxyMember};
+use crate::coordinator::proxy_member::{ProxyStatus, ProxyMember};
 use crate::session::Session;
 use crate::topic::find;
 use crate::topic::names::Topic;
-use crate::{Caller, refusals};
+use crate::{Caller, error_codes};
 
 /// How long a commit waits for the proxy member to join the native group.
 const PROXY_JOIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -157,7 +157,7 @@ fn resolve_lanes(
     (topic, resolved_topic): (&OffsetCommitRequestTopic, &Result<Topic, ApiError>),
 ) -> Vec<Result<Lane, ResponseError>> {
     let lane = |partition: &OffsetCommitRequestPartition| {
-        let resolved_topic = resolved_topic.as_ref().map_err(refusals::error)?;
+        let resolved_topic = resolved_topic.as_ref().map_err(error_codes::error)?;
         if !notes::is_storable(committed(partition)) {
             return Err(ResponseError::OffsetMetadataTooLarge);
         }
@@ -184,7 +184,7 @@ async fn commit_all<C: Caller>(
                     .filter(|lane| lost.contains(&lane.partition.0))
                     .map(|lane| (lane, ResponseError::UnknownMemberId)),
             ),
-            Err(error) => errors.extend(lanes.map(|lane| (lane, refusals::group_error(&error)))),
+            Err(error) => errors.extend(lanes.map(|lane| (lane, error_codes::group_error(&error)))),
         }
     }
     Ok(errors)

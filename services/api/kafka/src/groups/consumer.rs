@@ -19,7 +19,7 @@ use meridian_coordination::kafka::classic::MemberIds;
 use meridian_coordination::kafka::modern::{STATIC_LEAVE_EPOCH, Heartbeat, PatternMatch, Member, HeartbeatResponse};
 use uuid::Uuid;
 
-use super::{partitions_by_topic, owned_str, rights, str_bytes};
+use super::{partitions_by_topic, owned_str, permissions, str_bytes};
 use crate::Caller;
 use crate::coordinator::GroupName;
 use crate::coordinator::group::Members;
@@ -118,7 +118,7 @@ async fn handle_heartbeat<C: Caller>(
     let (topic_names, pattern_match) = resolve_subscription(session, &name, member, request).await?;
     let all_topics = topic_names.iter().chain(pattern_match.iter().flat_map(|pattern_match| &*pattern_match.topic_names));
     let all_topics: Vec<&str> = all_topics.map(|name| &**name).collect();
-    let context = rights::authorize_member(session, &name, member, &all_topics).await?;
+    let context = permissions::authorize_member(session, &name, member, &all_topics).await?;
     let caller = session.caller();
     let (mut topics, mut readable) = (BTreeMap::new(), HashSet::new());
     for name in all_topics {
@@ -221,7 +221,7 @@ async fn describe<C: Caller>(session: &Session<C>, id: &str) -> Result<Described
             .with_assignor_name(str_bytes(modern.assignor().name()));
         Some(described.with_members(members))
     };
-    let visible = rights::permitted_groups(session, rights::VIEW, &name).await?;
+    let visible = permissions::permitted_groups(session, permissions::VIEW, &name).await?;
     let merged = visible.iter().filter_map(|group| group.with_members(describe_members)).reduce(|mut combined, other| {
         combined.members.extend(other.members);
         combined

@@ -16,7 +16,7 @@ use kafka_protocol::protocol::StrBytes;
 use meridian_types::{Lane, Partition, StreamId};
 use meridian_wire::{ApiError, Reason, v1};
 
-use super::bus_groups::{run_concurrently, committed, get, list, positions, stream_name};
+use super::native_groups::{run_concurrently, committed, get, list, positions, stream_name};
 use super::notes::{self, CommittedOffset, NO_EPOCH};
 use super::str_bytes;
 use crate::coordinator::GroupName;
@@ -24,7 +24,7 @@ use crate::coordinator::group::Members;
 use crate::session::Session;
 use crate::topic::names::Topic;
 use crate::topic::{find, internal};
-use crate::{Caller, StreamView, refusals, transactions};
+use crate::{Caller, StreamView, error_codes, transactions};
 
 /// A topic and the partitions whose offsets are requested.
 #[derive(Clone)]
@@ -170,11 +170,11 @@ async fn fetch<C: Caller>(
     let unstable_lanes = match only_stable {
         true => transactions::pending_offset_lanes(caller, name.name.as_str())
             .await
-            .map_err(|error| refusals::group_error(&error))?,
+            .map_err(|error| error_codes::group_error(&error))?,
         false => Vec::new(),
     };
     let Some(requested) = requested else {
-        return fetch_all(caller, &name, &unstable_lanes).await.map_err(|error| refusals::group_error(&error));
+        return fetch_all(caller, &name, &unstable_lanes).await.map_err(|error| error_codes::group_error(&error));
     };
     let topics = requested.iter().map(|requested| find::by_name(caller, &requested.name)).collect();
     let topics: Vec<Result<Topic, ApiError>> = run_concurrently(topics).await;
@@ -188,7 +188,7 @@ async fn fetch<C: Caller>(
         if let Err(error) = &group
             && error.reason.is_passing()
         {
-            return Err(refusals::group_error(error));
+            return Err(error_codes::group_error(error));
         }
         by_stream.insert(stream, group);
     }
@@ -205,9 +205,9 @@ async fn fetch<C: Caller>(
                     |entry| PartitionOffset::from_committed(topic, partition, entry),
                 )
             }
-            Ok((_, Err(error))) => PartitionOffset::unset(partition, refusals::code(error)),
+            Ok((_, Err(error))) => PartitionOffset::unset(partition, error_codes::code(error)),
             Err(error) if error.reason == Reason::PermissionDenied => {
-                PartitionOffset::unset(partition, refusals::code(error))
+                PartitionOffset::unset(partition, error_codes::code(error))
             }
             // An unknown topic has no committed offset. Do not return an error, because clients would stop.
             Err(_) => PartitionOffset::unset(partition, 0),

@@ -18,15 +18,15 @@ use kafka_protocol::protocol::{Encodable as _, StrBytes};
 use meridian_coordination::kafka::modern::ConsumerGroup;
 use meridian_wire::v1;
 
-use super::bus_groups::{list_all, get, list, stream_name};
+use super::native_groups::{list_all, get, list, stream_name};
 use super::share::has_members;
-use super::{CONSUMER_PROTOCOL_TYPE, partitions_by_topic, rights, str_bytes};
+use super::{CONSUMER_PROTOCOL_TYPE, partitions_by_topic, permissions, str_bytes};
 use crate::coordinator::GroupName;
 use crate::coordinator::group::Members;
-use crate::coordinator::seat::PROXY_INSTANCE_ID;
+use crate::coordinator::proxy_member::PROXY_INSTANCE_ID;
 use crate::session::Session;
 use crate::topic::{find, names};
-use crate::{Caller, group_ids, refusals};
+use crate::{Caller, group_ids, error_codes};
 
 /// Group type and protocol type of share groups.
 const SHARE_TYPE: &str = "share";
@@ -66,7 +66,7 @@ pub(crate) async fn list_groups<C: Caller>(
 
 async fn collect_listings<C: Caller>(session: &Session<C>) -> Result<BTreeMap<String, GroupListing>, ResponseError> {
     let caller = session.caller();
-    let group_error = |error| refusals::group_error(&error);
+    let group_error = |error| error_codes::group_error(&error);
     let (local_node, tenant) = (caller.cluster_info().local_node, caller.tenant().map_err(group_error)?);
     // Otherwise the backend would still count the proxy of a group whose last member has just left.
     for group in session.groups().in_tenant(&tenant) {
@@ -135,7 +135,7 @@ pub(crate) async fn describe_groups<C: Caller>(
 async fn describe<C: Caller>(session: &Session<C>, id: &str) -> Result<DescribedGroup, ResponseError> {
     let caller = session.caller();
     let name = GroupName::resolve(caller, id)?;
-    let visible = rights::permitted_groups(session, rights::VIEW, &name).await?;
+    let visible = permissions::permitted_groups(session, permissions::VIEW, &name).await?;
     let described = visible.iter().filter_map(|group| group.with_members(|members| describe_members(caller, members)));
     let merged = described.reduce(|mut combined, other| {
         combined.members.extend(other.members);
@@ -144,11 +144,11 @@ async fn describe<C: Caller>(session: &Session<C>, id: &str) -> Result<Described
     if let Some(merged) = merged {
         return Ok(merged);
     }
-    let group_error = |error| refusals::group_error(&error);
+    let group_error = |error| error_codes::group_error(&error);
     let listed = list(caller, name.name.as_str()).await.map_err(group_error)?;
     if listed.is_empty() {
         if let Some(hidden) = session.groups().active(&name).pop() {
-            rights::check_view(caller, &name, &hidden.streams()).await?;
+            permissions::check_view(caller, &name, &hidden.streams()).await?;
         }
         return Ok(DescribedGroup::default().with_group_state(str_bytes("Dead")));
     }

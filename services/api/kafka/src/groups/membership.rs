@@ -16,7 +16,7 @@ use meridian_coordination::kafka::claims::Claim;
 use meridian_coordination::kafka::classic::{GroupResponse, GroupRequest, JoinRequest, MemberProfile, Protocol, MemberIds};
 use uuid::Uuid;
 
-use super::{CONSUMER_PROTOCOL_TYPE, error_code, owned_str, rights, str_bytes};
+use super::{CONSUMER_PROTOCOL_TYPE, error_code, owned_str, permissions, str_bytes};
 use crate::Caller;
 use crate::coordinator::GroupName;
 use crate::coordinator::group::Members;
@@ -128,7 +128,7 @@ async fn join<C: Caller>(
     let topics = subscribed_topics(&join);
     let topics: Vec<&str> = topics.iter().map(|topic| &**topic).collect();
     let membership = session.groups().load(session.caller(), &name).await?;
-    let mut context = rights::authorize_member(session, &name, &join.identity.member, &topics).await?;
+    let mut context = permissions::authorize_member(session, &name, &join.identity.member, &topics).await?;
     if *join.protocol_type != *CONSUMER_PROTOCOL_TYPE {
         context.claims.insert(Claim::Protocol(join.protocol_type.clone()));
     }
@@ -212,11 +212,11 @@ async fn leave<C: Caller>(
     let membership = session.groups().load(session.caller(), &name).await?;
     let mut permitted = Vec::new();
     if members.iter().any(|member| member.member_id.is_empty()) {
-        permitted = rights::permitted_groups(session, rights::CONSUME, &name).await?;
+        permitted = permissions::permitted_groups(session, permissions::CONSUME, &name).await?;
         if permitted.is_empty() {
             let streams =
                 session.groups().active(&name).pop().map(|group| group.streams()).unwrap_or_default();
-            rights::check_consume(session.caller(), &name, &streams).await?;
+            permissions::check_consume(session.caller(), &name, &streams).await?;
         }
     }
     let mut responses = Vec::with_capacity(members.len());

@@ -3,26 +3,26 @@
 //! `coordinator` tracks members and their subscriptions. The backend stores committed offsets, in the native group of
 //! the same name on each stream, and checks permissions.
 
-mod bus_groups;
+mod native_groups;
 mod commit;
 mod consumer;
 mod fetch;
-mod find;
+mod find_coordinator;
 mod lists;
 mod membership;
 mod notes;
-mod remove;
-mod rights;
+mod delete;
+mod permissions;
 mod share;
 mod transactional;
 
 pub(crate) use commit::offset_commit;
 pub(crate) use consumer::{consumer_group_describe, consumer_group_heartbeat};
 pub(crate) use fetch::offset_fetch;
-pub(crate) use find::find_coordinator;
+pub(crate) use find_coordinator::find_coordinator;
 pub(crate) use lists::{describe_groups, list_groups};
 pub(crate) use membership::{heartbeat, join_group, leave_group, sync_group};
-pub(crate) use remove::{delete_groups, offset_delete};
+pub(crate) use delete::{delete_groups, offset_delete};
 pub(crate) use share::{
     alter_share_group_offsets, put_queue_settings, delete_share_group_offsets, describe_share_group_offsets,
     preset_queue, list_queue_settings, share_acknowledge, share_fetch, share_group_describe,

@@ -13,14 +13,14 @@ use kafka_protocol::messages::{OffsetCommitRequest, TxnOffsetCommitRequest, TxnO
 use meridian_wire::v1;
 use v1::transaction_request::{Add, Ask};
 
-use super::bus_groups;
+use super::native_groups;
 use super::commit::{ResolvedCommit, StreamOffsets};
 use crate::coordinator::GroupName;
 use crate::coordinator::group::Group;
-use crate::coordinator::seat::ProxyStatus;
+use crate::coordinator::proxy_member::ProxyStatus;
 use crate::session::Session;
 use crate::transactions::Producer;
-use crate::{Caller, refusals};
+use crate::{Caller, error_codes};
 
 /// Handles TxnOffsetCommit.
 pub(crate) async fn txn_offset_commit<C: Caller>(
@@ -83,8 +83,8 @@ async fn check_group_is_local<C: Caller>(
     if proxy.is_some_and(|proxy| matches!(proxy.status(), ProxyStatus::Joined { .. })) {
         return Ok(());
     }
-    let native_group = bus_groups::get_any(caller, positions.name.as_str(), &name.name).await;
-    let Some(native_group) = native_group.map_err(|error| refusals::group_error(&error))? else { return Ok(()) };
+    let native_group = native_groups::get_any(caller, positions.name.as_str(), &name.name).await;
+    let Some(native_group) = native_group.map_err(|error| error_codes::group_error(&error))? else { return Ok(()) };
     let is_remote =
         !native_group.active_region.is_empty() && native_group.active_region != caller.cluster_info().region.as_str();
     if is_remote || native_group.queue.is_some() { Err(ResponseError::UnknownMemberId) } else { Ok(()) }

@@ -12,13 +12,13 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::door::{ConnectionAuth, Listener};
+use super::auth::{ConnectionAuth, Listener};
 use super::frames::FrameReader;
 use super::outbox::{Response, Outbox};
 use super::sasl::Handshake;
 use super::step::{Step, step};
-use super::trouble::ConnectionError;
-use crate::bus::{Backend, Caller, Peer};
+use super::error::ConnectionError;
+use crate::backend::{Backend, Caller, Peer};
 use crate::dispatch::{DispatchError, answer};
 
 /// Maximum number of requests per connection that are being processed or whose responses are unsent.

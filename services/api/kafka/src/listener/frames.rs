@@ -9,10 +9,10 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
-use super::door::ConnectionAuth;
-use super::strangers::ForeignProtocol;
-use super::trouble::ConnectionError;
-use crate::bus::{Backend, Caller as _, Direction};
+use super::auth::ConnectionAuth;
+use super::foreign_protocol::ForeignProtocol;
+use super::error::ConnectionError;
+use crate::backend::{Backend, Caller as _, Direction};
 
 /// Kafka's default request size limit.
 const MAX_PRODUCE_BYTES: usize = 100 * 1024 * 1024;

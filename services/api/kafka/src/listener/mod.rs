@@ -2,14 +2,14 @@
 //! requests never exceed the configured memory limit.
 
 mod connection;
-mod door;
+mod auth;
 mod frames;
 mod outbox;
 mod sasl;
 mod scram;
 mod step;
-mod strangers;
-mod trouble;
+mod foreign_protocol;
+mod error;
 
 #[cfg(test)]
 mod tests;
@@ -22,8 +22,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use self::door::Listener;
-use crate::bus::{Backend, Peer};
+use self::auth::Listener;
+use crate::backend::{Backend, Peer};
 
 /// Configuration of the Kafka listener.
 #[derive(Clone, Copy, Debug)]

@@ -13,12 +13,12 @@ use kafka_protocol::protocol::{Decodable as _, StrBytes};
 use meridian_wire::{ApiError, Reason};
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::door::ConnectionAuth;
+use super::auth::ConnectionAuth;
 use super::frames::Frame;
 use super::sasl::{Handshake, TokenOutcome, MECHANISMS};
 use super::scram;
-use super::trouble::ConnectionError;
-use crate::bus::{Backend, Caller};
+use super::error::ConnectionError;
+use crate::backend::{Backend, Caller};
 use crate::dispatch::Request;
 use crate::session::Session;
 use crate::versions;

@@ -21,7 +21,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::{Settings, serve};
-use crate::bus::{Caller as _, Peer};
+use crate::backend::{Caller as _, Peer};
 use crate::fake::{FakeBackend, batch};
 
 const SETTINGS: Settings =

@@ -27,8 +27,8 @@ use meridian_types::{Clock as _, Lane, Offset, SystemClock};
 use meridian_wire::{ApiError, Reason};
 use tokio::task::coop::unconstrained;
 
-use crate::bus::{Caller, Direction, PublishRequest, PublishResult, StreamView, TopicRules};
-use crate::refusals;
+use crate::backend::{Caller, Direction, PublishRequest, PublishResult, StreamView, TopicRules};
+use crate::error_codes;
 use crate::session::Session;
 use crate::topic::internal;
 use crate::topic::names::{self, Topic};
@@ -189,7 +189,7 @@ fn kafka_error(error: &ApiError, batch: &[u8]) -> ResponseError {
             ResponseError::NotEnoughReplicasAfterAppend
         }
         Reason::DurabilityUnavailable => ResponseError::NotEnoughReplicas,
-        _ => refusals::error(error),
+        _ => error_codes::error(error),
     }
 }
 

@@ -4,9 +4,9 @@ use kafka_protocol::ResponseError;
 use kafka_protocol::messages::{InitProducerIdRequest, InitProducerIdResponse, ProducerId};
 use meridian_wire::{ApiError, Reason, v1};
 
-use crate::bus::Caller;
+use crate::backend::Caller;
 use crate::session::Session;
-use crate::{refusals, transactions};
+use crate::{error_codes, transactions};
 
 /// Handles InitProducerId. As in Kafka, a repeated request gets a new producer id unless it has a transactional id.
 pub(crate) async fn init_producer_id<C: Caller>(
@@ -42,6 +42,6 @@ fn kafka_error(error: &ApiError) -> ResponseError {
         // This is the only transient error that every producer retries.
         reason if reason.is_passing() => ResponseError::CoordinatorLoadInProgress,
         Reason::PermissionDenied => ResponseError::ClusterAuthorizationFailed,
-        _ => refusals::error(error),
+        _ => error_codes::error(error),
     }
 }

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::*;
-use crate::bus::{Extent, ReadResult, StreamNames, ViewKey, ReadRequest, ClusterInfo};
+use crate::backend::{Extent, ReadResult, StreamNames, ViewKey, ReadRequest, ClusterInfo};
 use crate::fake::{FakeBackend, FakeCaller, LOCAL_ORIGIN, batch};
 
 /// Builds a Produce request for some partitions of a topic.
@@ -208,7 +208,7 @@ async fn expired_producer_gets_log_start_offset() {
         caller.gate.close();
         let response = handle(&caller, request("orders", vec![(7, batch(&["a"]))])).await;
         let partition = &response.unwrap().responses[0].partition_responses[0];
-        let error = refusals::error(&ApiError::new(reason, ""));
+        let error = error_codes::error(&ApiError::new(reason, ""));
         assert_eq!((partition.error_code, partition.log_start_offset), (error.code(), start));
     }
 }

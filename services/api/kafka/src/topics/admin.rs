@@ -28,10 +28,10 @@ use uuid::Uuid;
 use super::configs::config_source;
 use super::names::{self, Topic};
 use super::offsets::{by_lane, extent_of};
-use super::places::{broker_id, replica_count};
-use super::rights::check_can_manage;
+use super::replicas::{broker_id, replica_count};
+use super::permissions::check_can_manage;
 use super::settings::{self, Configs, DEFAULT_PARTITIONS};
-use super::stream_rows::{self, stream_ref};
+use super::stream_catalog::{self, stream_ref};
 use super::{TopicError, join_bounded, find};
 use crate::session::Session;
 use crate::{Caller, Extent, ClusterInfo};
@@ -215,7 +215,7 @@ async fn add_partitions<C: Caller>(caller: &C, requested: &CreatePartitionsTopic
             "add partitions to the stream's main topic instead; the change applies to all regions",
         ));
     }
-    let (stream, mut settings) = stream_rows::read(caller, &topic).await?;
+    let (stream, mut settings) = stream_catalog::read(caller, &topic).await?;
     let (old_count, new_count) = (settings.partitions, partition_count(requested.count)?);
     if new_count <= old_count {
         let message = format!(
@@ -238,7 +238,7 @@ async fn add_partitions<C: Caller>(caller: &C, requested: &CreatePartitionsTopic
         return check_can_manage(caller, topic.stream().name.as_str()).await;
     }
     settings.partitions = new_count;
-    stream_rows::update(caller, stream, settings).await.map_err(TopicError::from)
+    stream_catalog::update(caller, stream, settings).await.map_err(TopicError::from)
 }
 
 /// Handles DeleteTopics.
@@ -327,7 +327,7 @@ async fn trim<C: Caller>(
         return Err(TopicError::read_only(&topic, "delete the records in that region"));
     }
     if topic.stream().rules.is_compacted
-        && !settings::cleanup_policy(&stream_rows::read(caller, &topic).await?.1).delete
+        && !settings::cleanup_policy(&stream_catalog::read(caller, &topic).await?.1).delete
     {
         let message = format!(
             "topic {} has cleanup.policy=compact; to delete records, set cleanup.policy=compact,delete",

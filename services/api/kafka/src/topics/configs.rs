@@ -15,10 +15,10 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::StrBytes;
 use meridian_wire::v1;
 
-use super::places::{broker_id, replica_count};
-use super::rights::check_can_manage;
+use super::replicas::{broker_id, replica_count};
+use super::permissions::check_can_manage;
 use super::settings::{self, Configs, ConfigEntry};
-use super::{TopicError, join_bounded, find, group_configs, stream_rows};
+use super::{TopicError, join_bounded, find, group_configs, stream_catalog};
 use crate::Caller;
 use crate::session::Session;
 
@@ -99,7 +99,7 @@ async fn read_configs<C: Caller>(caller: &C, resource: &DescribeConfigsResource)
             let topic = find::by_name(caller, name).await?;
             let settings = match topic.is_internal() {
                 true => v1::StreamSettings::default(),
-                false => stream_rows::read(caller, &topic).await?.1,
+                false => stream_catalog::read(caller, &topic).await?.1,
             };
             Ok((settings::describe(&settings, replica_count(&cluster)), !topic.is_local()))
         }
@@ -209,7 +209,7 @@ async fn alter<C: Caller>(caller: &C, alteration: &Alteration, validate_only: bo
             "configure the stream's main topic instead; its settings apply to all regions",
         ));
     }
-    let (stream, mut settings) = stream_rows::read(caller, &topic).await?;
+    let (stream, mut settings) = stream_catalog::read(caller, &topic).await?;
     let before = settings.clone();
     let mut configs = if alteration.replace_all { Configs::new() } else { settings::read(&settings) };
     let change = |(name, operation, value): &(StrBytes, i8, Option<StrBytes>)| {
@@ -225,7 +225,7 @@ async fn alter<C: Caller>(caller: &C, alteration: &Alteration, validate_only: bo
     if settings == before {
         return Ok(());
     }
-    stream_rows::update(caller, stream, settings).await.map_err(TopicError::from_settings_error)
+    stream_catalog::update(caller, stream, settings).await.map_err(TopicError::from_settings_error)
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use meridian_coordination::queue_settings::{check_lease, check_tries};
 use meridian_wire::{Reason, v1};
 
 use super::TopicError;
-use super::rights::check_permission;
+use super::permissions::check_permission;
 use super::settings::{DELETE, ConfigType, SET, ConfigEntry};
 use crate::groups::{put_queue_settings, preset_queue, list_queue_settings, store_preset, stored_preset};
 use crate::topic::internal::SHARE_STATE_STREAM;

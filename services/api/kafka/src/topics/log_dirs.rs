@@ -14,7 +14,7 @@ use kafka_protocol::protocol::StrBytes;
 use super::join_bounded;
 use super::names::{self, Topic};
 use super::offsets::by_lane;
-use super::places::{broker_id, replica_nodes};
+use super::replicas::{broker_id, replica_nodes};
 use crate::session::Session;
 use crate::{Caller, ClusterInfo};
 

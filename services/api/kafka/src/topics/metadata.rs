@@ -21,11 +21,11 @@ use kafka_protocol::protocol::StrBytes;
 use meridian_wire::{ApiError, Reason};
 
 use super::names::Topic;
-use super::places::{broker_id, replica_nodes};
-use super::rights::Permissions;
+use super::replicas::{broker_id, replica_nodes};
+use super::permissions::Permissions;
 use super::{admin, join_bounded, find, names};
 use crate::session::Session;
-use crate::{Caller, ClusterInfo, refusals};
+use crate::{Caller, ClusterInfo, error_codes};
 
 /// Maximum number of partitions in one page of DescribeTopicPartitions.
 const MAX_PAGE_PARTITIONS: i32 = 2000;
@@ -120,7 +120,7 @@ fn look_up<C: Caller>(caller: &C, requested: &MetadataRequestTopic) -> Result<To
 
 fn lookup_error(error: &ApiError) -> ResponseError {
     // The one retriable error that all clients accept in Metadata.
-    if error.reason.is_passing() { ResponseError::LeaderNotAvailable } else { refusals::error(error) }
+    if error.reason.is_passing() { ResponseError::LeaderNotAvailable } else { error_codes::error(error) }
 }
 
 fn brokers(cluster: &ClusterInfo) -> Vec<MetadataResponseBroker> {
@@ -240,7 +240,7 @@ async fn describe_page<C: Caller>(
         let topic = match find::by_name(caller, name).await {
             Ok(topic) => topic,
             Err(error) => {
-                response.topics.push(entry.with_error_code(refusals::code(&error)));
+                response.topics.push(entry.with_error_code(error_codes::code(&error)));
                 continue;
             }
         };

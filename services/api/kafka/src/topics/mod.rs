@@ -8,7 +8,7 @@ use kafka_protocol::ResponseError;
 use kafka_protocol::protocol::StrBytes;
 use meridian_wire::{ApiError, Reason};
 
-use crate::refusals;
+use crate::error_codes;
 pub(crate) use crate::topic::{find, internal, names};
 
 pub(crate) mod acls;
@@ -20,13 +20,13 @@ pub(crate) mod log_dirs;
 pub(crate) mod metadata;
 pub(crate) mod offsets;
 mod operations;
-mod places;
+mod replicas;
 pub(crate) mod producers;
-mod rights;
+mod permissions;
 mod settings;
-mod stream_rows;
+mod stream_catalog;
 mod time_lookup;
-mod times;
+mod time_search;
 
 pub use settings::topic_rules;
 
@@ -91,6 +91,6 @@ impl TopicError {
 
 impl From<ApiError> for TopicError {
     fn from(error: ApiError) -> Self {
-        Self::new(refusals::error(&error), error.message)
+        Self::new(error_codes::error(&error), error.message)
     }
 }

@@ -23,7 +23,7 @@ use super::names::Topic;
 use super::{join_bounded, find, internal, time_lookup};
 use crate::gap_notices::GapNotices;
 use crate::session::Session;
-use crate::{Caller, Extent, refusals};
+use crate::{Caller, Extent, error_codes};
 
 /// Special timestamp values in ListOffsets requests.
 const LATEST: i64 = -1;
@@ -90,7 +90,7 @@ async fn lookup_offsets<C: Caller>(
     let earliest = requested.partitions.iter().map(|partition| partition.timestamp).filter(|time| *time >= 0).min();
     let since = earliest.map(|time| Timestamp(time.saturating_sub(MAX_CLOCK_SKEW_MS).max(0).cast_unsigned()));
     let (topic, mut extents) =
-        topic_extents(caller, &requested.name, since).await.map_err(|error| refusals::error(&error))?;
+        topic_extents(caller, &requested.name, since).await.map_err(|error| error_codes::error(&error))?;
     if only_stable {
         for extent in extents.values_mut() {
             (extent.end, extent.offset_at_time) = (extent.stable, extent.offset_at_time.filter(|position| *position < extent.stable));
@@ -188,7 +188,7 @@ pub(crate) async fn offset_for_leader_epoch<C: Caller>(
 }
 
 async fn epoch_ends<C: Caller>(caller: &C, requested: &OffsetForLeaderTopic) -> OffsetForLeaderTopicResult {
-    let lookup = topic_extents(caller, &requested.topic, None).await.map_err(|error| refusals::error(&error));
+    let lookup = topic_extents(caller, &requested.topic, None).await.map_err(|error| error_codes::error(&error));
     let partitions = requested.partitions.iter().map(|partition| {
         let end = match &lookup {
             Ok((topic, extents)) => epoch_end(topic, partition, extents),

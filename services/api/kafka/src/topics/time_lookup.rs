@@ -9,8 +9,8 @@ use kafka_protocol::ResponseError;
 use meridian_batch::{BatchView, Limits, decode, outside_transaction};
 use meridian_types::{Lane, Offset, Timestamp};
 
-use super::times::{TimestampedOffset, Search, end_offset};
-use crate::{Caller, Extent, ReadResult, ReadRequest, refusals};
+use super::time_search::{TimestampedOffset, Search, end_offset};
+use crate::{Caller, Extent, ReadResult, ReadRequest, error_codes};
 
 /// Bytes per read in the search for the highest timestamp.
 const SCAN_BYTES: usize = 256 << 10;
@@ -74,7 +74,7 @@ async fn offset_at<C: Caller>(
     lane: Lane,
     time: Option<Timestamp>,
 ) -> Result<Option<Offset>, ResponseError> {
-    caller.offset_at(lane, time).await.map_err(|error| refusals::error(&error))
+    caller.offset_at(lane, time).await.map_err(|error| error_codes::error(&error))
 }
 
 /// Reads some batches and updates `best` from their events. Returns the offset after them.
@@ -112,7 +112,7 @@ async fn read<C: Caller>(
     loop {
         let fetched = caller.read(vec![ReadRequest { lane, from, max_bytes, read_committed: false }]).await.pop();
         let fetched =
-            fetched.ok_or(ResponseError::UnknownServerError)?.map_err(|error| refusals::error(&error))?;
+            fetched.ok_or(ResponseError::UnknownServerError)?.map_err(|error| error_codes::error(&error))?;
         if from < fetched.start {
             from = fetched.start;
         } else if fetched.batches.is_empty() && from < fetched.end {

@@ -25,7 +25,7 @@ use v1::transaction_response::Refusal;
 pub(crate) use self::lists::{describe_transactions, list_transactions};
 use crate::session::Session;
 use crate::topic::find;
-use crate::{Caller, group_ids, refusals};
+use crate::{Caller, group_ids, error_codes};
 
 /// The coordinator of the group with this name also coordinates the tenant's transactions. Sending clients there saves
 /// a hop.
@@ -80,7 +80,7 @@ fn kafka_error(error: &ApiError) -> ResponseError {
         reason if reason.is_passing() => ResponseError::CoordinatorLoadInProgress,
         // The publish permission was checked earlier, so the denial concerns a group.
         Reason::PermissionDenied => ResponseError::GroupAuthorizationFailed,
-        _ => refusals::error(error),
+        _ => error_codes::error(error),
     }
 }
 
@@ -146,7 +146,7 @@ async fn lanes_of<C: Caller>(
 ) -> Vec<Result<Lane, ResponseError>> {
     let topic = match find::by_name(caller, &requested.name).await {
         Err(error) if error.reason.is_passing() => Err(ResponseError::CoordinatorLoadInProgress),
-        Err(error) => Err(refusals::error(&error)),
+        Err(error) => Err(error_codes::error(&error)),
         // Another region's topic is read-only. This error makes the producer abort the transaction and continue.
         Ok(topic) if !topic.is_local() || !caller.can_publish(topic.stream().id) => {
             Err(ResponseError::TopicAuthorizationFailed)

@@ -1,5 +1,5 @@
 //! Tests rate and connection limits on one node, and a rate shared by a region's nodes.
 
-mod places;
+mod connection_limit;
 mod rate;
 mod region;

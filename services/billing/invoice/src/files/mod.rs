@@ -2,7 +2,7 @@
 //! bytes.
 
 mod focus;
-mod page;
+mod html;
 mod pdf;
 mod pdf_font;
 mod sheet;
@@ -32,7 +32,7 @@ pub fn render(invoice: &v1::Invoice, format: Format) -> Option<InvoiceFile> {
     let (extension, media_type, bytes) = match format {
         Format::Unspecified => return None,
         Format::Html => {
-            ("html", "text/html; charset=utf-8", page::write(&Statement::from_invoice(invoice).ok()?).into_bytes())
+            ("html", "text/html; charset=utf-8", html::write(&Statement::from_invoice(invoice).ok()?).into_bytes())
         }
         Format::Pdf => ("pdf", "application/pdf", pdf::write(&Statement::from_invoice(invoice).ok()?)),
         Format::Csv => ("csv", CSV, sheet::write(invoice).ok()?),

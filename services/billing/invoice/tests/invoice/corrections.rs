@@ -7,7 +7,7 @@ use meridian_wire::v1::billing_fact::Fact;
 use meridian_wire::{Reason, v1};
 use proptest::prelude::*;
 
-use crate::world::{
+use crate::harness::{
     CENT_CARD, FULL_CARD, SEARCH, SHOP, US, TestCluster, busy_cluster, cents, lines, month, organisation, tenants, day_start,
 };
 

@@ -4,7 +4,7 @@ use meridian_invoice::{cost, budget_status};
 use meridian_types::Timestamp;
 use meridian_wire::{ApiError, v1};
 
-use crate::world::{CENT_CARD, EU, LAB, SEARCH, SHOP, TestCluster, busy_cluster, cents, month, organisation, day_start};
+use crate::harness::{CENT_CARD, EU, LAB, SEARCH, SHOP, TestCluster, busy_cluster, cents, month, organisation, day_start};
 
 fn query_cost(cluster: &TestCluster, month_name: &str, by: &str) -> Result<v1::GetCostResponse, ApiError> {
     cost_report(&cluster.ledger, &v1::GetCostRequest { by: by.to_owned(), ..Default::default() }, month(month_name), &|_| true)

@@ -4,7 +4,7 @@ use meridian_invoice::{check_billed, draft, final_draft, find, check_sealable, r
 use meridian_wire::v1::billing_fact::Fact;
 use meridian_wire::{Reason, v1};
 
-use crate::world::{CENT_CARD, LAB, SEARCH, SHOP, TestCluster, lines, month, organisation, tenants};
+use crate::harness::{CENT_CARD, LAB, SEARCH, SHOP, TestCluster, lines, month, organisation, tenants};
 
 fn with_minimum(card: &str) -> String {
     card.replacen("[[period]]", "[[period]]\nminimum = 5", 1)

@@ -6,7 +6,7 @@ use meridian_invoice::render;
 use meridian_wire::v1;
 use meridian_wire::v1::get_invoice_request::Format;
 
-use crate::world::{busy_cluster, cents};
+use crate::harness::{busy_cluster, cents};
 
 const HOSTILE: &str = "=cmd|' /C calc'!A0 <script>\"&\", (Zoë) \\ € 東京\nnext";
 

@@ -3,7 +3,7 @@
 use meridian_invoice::{check_opening_balance, final_draft, opening_balance, replay, seal};
 use meridian_wire::v1;
 
-use crate::world::{CENT_CARD, SHOP, TestCluster, cents, lines, month, organisation};
+use crate::harness::{CENT_CARD, SHOP, TestCluster, cents, lines, month, organisation};
 
 fn new_cluster() -> TestCluster {
     let terms = r#"

@@ -7,7 +7,7 @@ use meridian_wire::v1;
 use meridian_wire::v1::billing_fact::Fact;
 use meridian_wire::v1::usage_frame::Frame;
 
-use crate::kit::*;
+use crate::fixtures::*;
 
 #[test]
 fn applies_facts_in_order_and_once() {

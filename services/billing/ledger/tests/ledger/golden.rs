@@ -4,7 +4,7 @@ use meridian_rating::Meter;
 use meridian_wire::v1;
 use meridian_wire::v1::usage_frame::Frame;
 
-use crate::kit::*;
+use crate::fixtures::*;
 
 #[test]
 fn frame_encoding_is_stable() {

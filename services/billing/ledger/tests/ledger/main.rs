@@ -1,12 +1,12 @@
 //! Integration tests that feed frames to the ledger and check the resulting usage and differences.
 
-mod cores;
+mod producers;
 mod facts;
-mod fold;
+mod apply;
 mod golden;
-mod kit;
-mod laws;
+mod fixtures;
+mod properties;
 mod reconcile;
 mod simulation;
 mod usage;
-mod world;
+mod sim_cluster;

@@ -3,7 +3,7 @@
 use meridian_wire::v1;
 use meridian_wire::v1::usage_frame::Frame;
 
-use crate::kit::*;
+use crate::fixtures::*;
 
 /// Simulates 20 hours from 1 March. Region us counts and stores 100 bytes in each of the first six, and `inject` alters
 /// the sixth.

@@ -7,8 +7,8 @@ use meridian_rating::{Counted, Meter};
 use meridian_types::{Boot, NodeId, RegionId, TenantId};
 use meridian_wire::v1::usage_frame::Frame;
 
-use crate::kit::*;
-use crate::world::{START_MS, STREAMS, SimRegion, SimCluster, tenant_of};
+use crate::fixtures::*;
+use crate::sim_cluster::{START_MS, STREAMS, SimRegion, SimCluster, tenant_of};
 
 fn build_ledger(cluster: &SimCluster) -> TestLedger {
     let mut ledger = TestLedger::default();

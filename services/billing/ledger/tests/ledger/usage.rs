@@ -5,7 +5,7 @@ use meridian_types::TenantId;
 use meridian_wire::v1::usage_frame::Frame;
 use meridian_wire::{Reason, v1};
 
-use crate::kit::*;
+use crate::fixtures::*;
 
 fn group_by(dimensions: &str) -> v1::GetUsageRequest {
     v1::GetUsageRequest { by: dimensions.split_whitespace().map(str::to_owned).collect(), ..Default::default() }

@@ -5,7 +5,7 @@ use meridian_rating::{Decimal, parse_amount};
 use meridian_wire::{ApiError, v1};
 
 use super::requests::{MAX_PAGE_SIZE, invalid_page_token, required, invalid, paginate};
-use crate::billing::sight::billing_view;
+use crate::billing::visibility::billing_view;
 use crate::billing::state::Billing;
 
 /// Number of budgets evaluated per ledger read lock, which blocks ledger updates.

@@ -6,10 +6,10 @@ use meridian_ledger::Ledger;
 use meridian_wire::{ApiError, Reason, v1};
 
 use super::requests::{MAX_PAGE_SIZE, invalid_page_token, required, invalid, paginate, parse_month};
-use super::sight::BillingView;
-use crate::billing::sight::billing_view;
+use super::visibility::BillingView;
+use crate::billing::visibility::billing_view;
 use crate::billing::state::Billing;
-use meridian_reads::own_replicas::run_blocking;
+use meridian_reads::local_replicas::run_blocking;
 
 /// Whether a sealed invoice or credit note matches the request's filters and is visible to the caller.
 fn matches_list_request(invoice: &v1::Invoice, request: &v1::ListInvoicesRequest, view: &BillingView) -> bool {

@@ -4,15 +4,15 @@
 
 pub mod billing_service;
 mod budgets;
-mod cards;
+mod rate_cards;
 mod invoices;
 mod organisations;
-pub mod proposing;
+pub mod proposals;
 pub(crate) mod quota_status;
 mod quotas;
 mod requests;
 mod sealing;
-mod sight;
+mod visibility;
 pub mod state;
 mod usage;
-pub mod watch;
+pub mod gauges;

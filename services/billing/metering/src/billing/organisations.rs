@@ -3,9 +3,9 @@
 use meridian_metadata::catalog::{BillingChange, check_organisation};
 use meridian_wire::{ApiError, v1};
 
-use super::proposing::retry_error;
+use super::proposals::retry_error;
 use super::requests::{MAX_PAGE_SIZE, required, paginate};
-use crate::billing::sight::billing_view;
+use crate::billing::visibility::billing_view;
 use crate::billing::state::Billing;
 
 impl Billing {

@@ -5,9 +5,9 @@ use meridian_metadata::catalog::{BillingChange, QuotaHolder};
 use meridian_wire::{ApiError, v1};
 
 use super::requests::{MAX_PAGE_SIZE, required, paginate};
-use super::sight::BillingView;
+use super::visibility::BillingView;
 use crate::billing::quota_status::quota_status;
-use crate::billing::sight::billing_view;
+use crate::billing::visibility::billing_view;
 use crate::billing::state::Billing;
 
 /// Orders quotas by holder: tenants by name, then principals. Principal names always contain a colon, and tenant names

@@ -14,7 +14,7 @@ use meridian_rating::{Day, Month};
 use meridian_types::Timestamp;
 use meridian_wire::{ApiError, Message as _, Reason, v1};
 
-use super::proposing::retry_on_conflict;
+use super::proposals::retry_on_conflict;
 use super::requests::invalid;
 use super::usage::metered_regions;
 use crate::billing::state::Billing;

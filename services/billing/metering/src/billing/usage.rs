@@ -9,7 +9,7 @@ use meridian_types::Timestamp;
 use meridian_wire::{ApiError, v1};
 
 use crate::billing::requests::{invalid, parse_month};
-use crate::billing::sight::billing_view;
+use crate::billing::visibility::billing_view;
 use crate::billing::state::Billing;
 use crate::usage::writing::not_metered;
 

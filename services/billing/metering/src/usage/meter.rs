@@ -7,7 +7,7 @@ use meridian_reads::context::NodeContext;
 use meridian_reads::erased_arc::ErasedArc;
 use meridian_reads::reads::Reads;
 
-use super::bookkeeping::LedgerState;
+use super::ledger_state::LedgerState;
 
 /// Writes this node's usage to `system/usage`, and reads that stream into the ledger. Cheap to clone.
 #[derive(Clone)]

@@ -4,12 +4,12 @@
 //! Frames come from the gateway's counters, the lane index and the catalog's billing facts. Metering never blocks a
 //! publisher or reader and never decides prices. Frames that cannot be written now wait.
 
-pub mod bookkeeping;
-mod books;
-mod clerk;
-mod counts;
-mod folding;
-mod kept_reports;
+pub mod ledger_state;
+mod ledger;
+mod usage_writer;
+mod counter_reports;
+mod replay;
+mod pending_reports;
 pub mod meter;
 mod readings;
 pub mod tasks;

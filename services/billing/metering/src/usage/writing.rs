@@ -12,7 +12,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use tokio::time::Instant;
 
 use crate::usage::meter::UsageMeter;
-use meridian_gateway::own_events::publish_system_events;
+use meridian_gateway::system_events::publish_system_events;
 use meridian_gateway::publish::durability::FramePosition;
 
 /// Maximum size of a batch, unless it consists of a single larger frame.

@@ -4,4 +4,4 @@ mod cards;
 mod examples;
 mod properties;
 mod support;
-mod vocabulary;
+mod value_types;

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::config::ServiceMapping;
 use crate::record::{Record, Usage};
-use crate::verdict::Eligibility;
+use crate::outcome::Eligibility;
 
 /// The label value for an organisation that is not billed through the service.
 const NO_CUSTOMER: &str = "none";

@@ -2,11 +2,11 @@
 
 use serde_json::{Value, json};
 
-use super::caller::HttpClient;
+use super::client::HttpClient;
 use super::customer::RemoteMeter;
 use crate::config::ServiceMapping;
 use crate::record::Record;
-use crate::verdict::DeliveryError;
+use crate::outcome::DeliveryError;
 
 pub(super) async fn send(client: &HttpClient, mapping: &ServiceMapping, records: &[Record]) -> Result<(), DeliveryError> {
     let events = mapping.events(records).into_iter().map(|event| {

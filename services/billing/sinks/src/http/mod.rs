@@ -1,7 +1,7 @@
 //! HTTP receivers: a webhook and three billing services. Each has a module that builds its requests and interprets the
 //! responses.
 
-mod caller;
+mod client;
 mod cloud_event;
 mod customer;
 mod lago;
@@ -13,10 +13,10 @@ use http::Uri;
 use meridian_rating::Meter;
 use meridian_types::Timestamp;
 
-use self::caller::HttpClient;
+use self::client::HttpClient;
 use crate::config::{HttpKind, SinkConfig};
 use crate::record::Record;
-use crate::verdict::{Eligibility, DeliveryError};
+use crate::outcome::{Eligibility, DeliveryError};
 
 pub(crate) struct HttpReceiver {
     client: HttpClient,

@@ -7,12 +7,12 @@ use meridian_types::{Clock as _, SystemClock};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use super::caller::HttpClient;
+use super::client::HttpClient;
 use super::cloud_event::{self, BATCH_MEDIA_TYPE};
 use super::customer::RemoteMeter;
 use crate::config::ServiceMapping;
 use crate::record::Record;
-use crate::verdict::DeliveryError;
+use crate::outcome::DeliveryError;
 
 /// How long OpenMeter may take to store the events of a check.
 const STORE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -5,11 +5,11 @@ use std::fmt::Write as _;
 use meridian_rating::{Decimal, Month, scaled};
 use meridian_types::{Clock as _, SystemClock, Timestamp};
 
-use super::caller::HttpClient;
+use super::client::HttpClient;
 use super::customer::RemoteMeter;
 use crate::config::ServiceMapping;
 use crate::record::{Record, UsageEntry, rfc3339};
-use crate::verdict::{Eligibility, DeliveryError};
+use crate::outcome::{Eligibility, DeliveryError};
 
 /// Stripe accepts events up to 35 days old. One hour is reserved for clock skew and retries.
 const MAX_AGE_MS: u64 = (35 * 24 - 1) * 3_600_000;

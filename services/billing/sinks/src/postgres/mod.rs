@@ -16,7 +16,7 @@ use crate::config::{DatabaseConfig, SinkConfig};
 use crate::error::with_causes;
 use crate::position::Position;
 use crate::record::Record;
-use crate::verdict::DeliveryError;
+use crate::outcome::DeliveryError;
 
 /// Covers connecting and one transaction.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(60);

@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use tokio::net::TcpStream;
 use tokio_postgres::{NoTls, SimpleQueryMessage};
 
-use crate::rig::API_KEY;
+use crate::fixture::API_KEY;
 
 /// PostgreSQL refuses to run as root.
 const NOBODY_UID: u32 = 65534;

@@ -3,7 +3,7 @@
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
-use crate::rig::{Fixture, sink_toml, wait_until};
+use crate::fixture::{Fixture, sink_toml, wait_until};
 use crate::stream::FakeStream;
 use crate::webhook::start_webhook;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use meridian_tls::{Authority, Validity};
 
 use crate::database::TestDatabase;
-use crate::rig::{API_KEY, Fixture, wait_until};
+use crate::fixture::{API_KEY, Fixture, wait_until};
 use crate::stream::{LAB, HOSTILE_NAME, SHOP, FakeStream, US};
 
 const TOTALS_QUERY: &str = "SELECT count(*), sum(quantity) FROM (SELECT quantity FROM usage UNION ALL SELECT quantity FROM adjustments) AS a";

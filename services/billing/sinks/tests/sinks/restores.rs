@@ -2,10 +2,10 @@
 
 use meridian_ledger::{LedgerEvent, Ledger};
 use meridian_rating::{Meter, Month};
-use meridian_sinks::fold;
+use meridian_sinks::ledger;
 use meridian_types::Timestamp;
 
-use crate::rig::wait_until;
+use crate::fixture::wait_until;
 use crate::stream::{LAB, SHOP, FakeStream, US, US_RESTORED};
 use crate::webhook::{QUANTITY_POINTER, start_webhook};
 

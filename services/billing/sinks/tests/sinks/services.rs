@@ -2,8 +2,8 @@
 
 use serde_json::json;
 
-use crate::rig::{API_KEY, Fixture, sink_toml, wait_until};
-use crate::stand_ins::{self, MockService};
+use crate::fixture::{API_KEY, Fixture, sink_toml, wait_until};
+use crate::mocks::{self, MockService};
 use crate::stream::{DAY, LAB, SHOP, STRAY, FakeStream, US};
 
 const STRIPE_VALUE_POINTER: &str = "/payload[value]";
@@ -14,17 +14,17 @@ async fn start_services() -> [(&'static str, MockService, &'static str, (&'stati
     [
         (
             "stripe",
-            MockService::start(stand_ins::stripe).await,
+            MockService::start(mocks::stripe).await,
             STRIPE_VALUE_POINTER,
             ("payload[stripe_customer_id]", "cus_a&b=c d"),
         ),
         (
             "lago",
-            MockService::start(stand_ins::lago).await,
+            MockService::start(mocks::lago).await,
             "/properties/value",
             ("external_subscription_id", "sub_acme"),
         ),
-        ("openmeter", MockService::start(stand_ins::openmeter).await, "/data/value", ("subject", "acme")),
+        ("openmeter", MockService::start(mocks::openmeter).await, "/data/value", ("subject", "acme")),
     ]
 }
 
@@ -70,7 +70,7 @@ async fn check_detects_wrong_key_and_missing_meters() {
 
 #[tokio::test]
 async fn usage_waits_for_customer_label() {
-    let stripe = MockService::start(stand_ins::stripe).await;
+    let stripe = MockService::start(mocks::stripe).await;
     let (fixture, stream) = (
         Fixture::new(&sink_toml("stripe", &stripe.url, "customer_label = 'payer'")),
         FakeStream::new().with_sample_records(),
@@ -92,7 +92,7 @@ async fn usage_waits_for_customer_label() {
 
 #[tokio::test]
 async fn stripe_gets_large_values_in_parts_and_nothing_too_old() {
-    let stripe = MockService::start(stand_ins::stripe).await;
+    let stripe = MockService::start(mocks::stripe).await;
     let (fixture, stream) = (Fixture::new(&sink_toml("stripe", &stripe.url, "")), FakeStream::started_days_ago(40));
     stream.add_window(US, 0, &[(SHOP, 5)]);
     let later = 10 * 1440;
@@ -109,7 +109,7 @@ async fn stripe_gets_large_values_in_parts_and_nothing_too_old() {
 
 #[tokio::test]
 async fn lago_receives_rest_of_partly_duplicate_batch() {
-    let lago = MockService::start(stand_ins::lago).await;
+    let lago = MockService::start(mocks::lago).await;
     let (fixture, stream) =
         (Fixture::new(&sink_toml("lago", &lago.url, "prefix = 'bus_'")), FakeStream::new().with_sample_records());
     let id = |tenant| format!("5f0c1d2e-window-1-{}-{tenant}-egress", stream.start);
@@ -152,7 +152,7 @@ async fn a_check_finds_meters_that_do_not_sum() {
 
 #[tokio::test]
 async fn a_check_finds_an_openmeter_that_keeps_duplicates() {
-    let service = MockService::start(stand_ins::openmeter).await;
+    let service = MockService::start(mocks::openmeter).await;
     service.state().keeps_duplicates = true;
     let fixture = Fixture::new(&sink_toml("openmeter", &service.url, "meters = ['egress']"));
     assert!(fixture.check(&FakeStream::new()).await.unwrap_err().contains("sink.dedupe.enabled"));
@@ -181,7 +181,7 @@ async fn usage_is_sent_once_its_tenant_joins_an_organisation_that_day() {
 
 #[tokio::test]
 async fn old_usage_without_an_organisation_is_not_kept() {
-    let stripe = MockService::start(stand_ins::stripe).await;
+    let stripe = MockService::start(mocks::stripe).await;
     let (fixture, stream) = (Fixture::new(&sink_toml("stripe", &stripe.url, "")), FakeStream::started_days_ago(9));
     stream.add_window(US, 0, &[(STRAY, 40)]);
     fixture.run_once(&stream).await;
@@ -190,7 +190,7 @@ async fn old_usage_without_an_organisation_is_not_kept() {
 
 #[tokio::test]
 async fn stripe_gets_values_in_the_configured_unit() {
-    let stripe = MockService::start(stand_ins::stripe).await;
+    let stripe = MockService::start(mocks::stripe).await;
     let (fixture, stream) = (Fixture::new(&sink_toml("stripe", &stripe.url, "units = { egress = 'GiB' }")), FakeStream::new());
     for (window, bytes) in (0..).zip([3 << 29, 1, (1 << 50) + 1_100]) {
         stream.add_window(US, window, &[(SHOP, bytes)]);

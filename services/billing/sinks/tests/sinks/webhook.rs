@@ -7,14 +7,14 @@ use meridian_tls::{Audience, Authority, ServerTls, Subject, Validity};
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::rig::{Fixture, SIGNING_KEY, sink_toml, wait_until, whsec};
-use crate::stand_ins::{self, MockService};
+use crate::fixture::{Fixture, SIGNING_KEY, sink_toml, wait_until, whsec};
+use crate::mocks::{self, MockService};
 use crate::stream::{CLUSTER, EU, LAB, HOSTILE_NAME, SHOP, STRAY, FakeStream, US, WINDOW};
 
 pub const QUANTITY_POINTER: &str = "/data/quantity";
 
 pub async fn start_webhook(extra: &str) -> (MockService, Fixture) {
-    let hook = MockService::start(stand_ins::webhook).await;
+    let hook = MockService::start(mocks::webhook).await;
     let fixture = Fixture::new(&sink_toml("webhook", &format!("{}/in?token=of-the-url", hook.url), extra));
     (hook, fixture)
 }
@@ -64,7 +64,7 @@ async fn delivers_signed_windows_adjustments_and_invoices() {
 #[tokio::test]
 async fn day_long_outage_blocks_no_other_sink_and_loses_nothing() {
     let (hook, other) =
-        (MockService::start(stand_ins::webhook).await, MockService::start(stand_ins::openmeter).await);
+        (MockService::start(mocks::webhook).await, MockService::start(mocks::openmeter).await);
     let fixture = Fixture::new(&(sink_toml("webhook", &hook.url, "") + &sink_toml("openmeter", &other.url, "")));
     let stream = FakeStream::new();
     // The receiver goes down between two records of one frame.

@@ -1,6 +1,6 @@
 //! TLS tests with generated certificates and in-memory connections.
 
-mod changes;
+mod reload;
 mod files;
 mod handshakes;
 

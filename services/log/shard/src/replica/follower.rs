@@ -6,7 +6,7 @@ use meridian_types::{LeaderEpoch, NodeId, Seq, SetVersion};
 
 use super::{ShardKind, Replica, Role};
 use crate::message::{LogPoint, Message};
-use crate::{ReplicationError, Effect, Election, rules};
+use crate::{ReplicationError, Effect, Election, invariants};
 
 #[derive(Debug)]
 pub(super) struct Follower {
@@ -180,7 +180,7 @@ impl Replica {
         if self.kind == ShardKind::Origin && point.seq < self.marks.committed {
             return self.fail(ReplicationError::LeaderMissingFrame { seq: self.marks.committed }, out);
         }
-        if self.kind == ShardKind::Origin && rules::must_truncate(self.end().seq, point.seq) {
+        if self.kind == ShardKind::Origin && invariants::must_truncate(self.end().seq, point.seq) {
             self.log.truncate(point.seq);
             self.marks.appended = point.seq;
             self.marks.flushed = self.marks.flushed.min(point.seq);
@@ -221,7 +221,7 @@ impl Replica {
                 match self.log.point(seq) {
                     // The frame is already applied, and was verified on arrival.
                     None => {}
-                    Some(existing) if rules::may_keep_frame(existing.matches(seq, chain)) => {
+                    Some(existing) if invariants::may_keep_frame(existing.matches(seq, chain)) => {
                         follower.matched_seq = follower.matched_seq.max(seq);
                     }
                     Some(_) => return self.fail(ReplicationError::ChainMismatch { seq, last: self.end().seq }, out),

@@ -12,8 +12,8 @@ use meridian_types::{
 use super::{ShardKind, Replica, Role};
 use crate::message::{LogPoint, Message};
 use crate::producers::ProducerKey;
-use crate::replicas::QuorumTracker;
-use crate::{Ack, KeyPartitioning, Effect, Election, StoreRows, ProducerCache, Publish, Rejection, RequestId, SequenceCheck, rules};
+use crate::replica_set::QuorumTracker;
+use crate::{Ack, KeyPartitioning, Effect, Election, StoreRows, ProducerCache, Publish, Rejection, RequestId, SequenceCheck, invariants};
 
 /// A publish whose frame is appended but not yet committed.
 #[derive(Clone, Copy, Debug)]
@@ -195,7 +195,7 @@ impl Replica {
                         duplicate: true,
                     };
                     // Never acknowledge a duplicate before its original has committed (fault 17).
-                    if rules::may_acknowledge_duplicate(original.seq, committed) {
+                    if invariants::may_acknowledge_duplicate(original.seq, committed) {
                         out.push(Effect::Ack { request, ack });
                     } else {
                         leader.pending_duplicates.push(PendingAck { request, ack });
@@ -311,7 +311,7 @@ impl Replica {
             shard: self.shard.no,
             seq: self.end().seq.next(),
             log_epoch: self.end().epoch,
-            hlc: rules::next_hlc(hlc, now),
+            hlc: invariants::next_hlc(hlc, now),
             tenant: TenantId(0),
             stream: StreamId(0),
             partition: Partition(0),

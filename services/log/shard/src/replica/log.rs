@@ -8,7 +8,7 @@ use meridian_storage::{Chain, Frame, FrameHeader, FrameKind};
 use meridian_types::{Hlc, LogEpoch, Offset, Partition, Seq, ShardId, StreamId};
 
 use crate::message::LogPoint;
-use crate::{ReplicationError, rules};
+use crate::{ReplicationError, invariants};
 
 /// The point and HLC timestamp of a log's last frame.
 #[derive(Clone, Copy, Debug)]
@@ -85,7 +85,7 @@ impl Log {
             return out_of_order("it belongs to another shard");
         }
         if header.seq != last.seq.next() {
-            return rules::reject_hole(out_of_order("its seq is not the next one"));
+            return invariants::reject_hole(out_of_order("its seq is not the next one"));
         }
         if !frame.follows(last.chain) {
             return Err(ReplicationError::ChainMismatch { seq: header.seq, last: last.seq });

@@ -25,7 +25,7 @@ use meridian_types::{
 };
 
 use crate::message::{LogPoint, Message};
-use crate::{ReplicationError, Effect, Election, FenceResponse, Input, Marks, Rejection, rules};
+use crate::{ReplicationError, Effect, Election, FenceResponse, Input, Marks, Rejection, invariants};
 use doubt::Doubt;
 use follower::Follower;
 use leader::Leader;
@@ -497,9 +497,9 @@ impl Replica {
     fn advance(&mut self, out: &mut Vec<Effect>) {
         if let Role::Leader(leader) = &mut self.role {
             let Marks { appended, flushed, .. } = self.marks;
-            leader.majority.record_flush(self.local_node, rules::local_quorum_seq(appended, flushed));
+            leader.majority.record_flush(self.local_node, invariants::local_quorum_seq(appended, flushed));
             let majority_flushed = leader.majority.majority_flushed();
-            if majority_flushed > self.marks.committed && rules::may_commit(majority_flushed, leader.first_seq) {
+            if majority_flushed > self.marks.committed && invariants::may_commit(majority_flushed, leader.first_seq) {
                 self.marks.committed = majority_flushed;
                 leader.acknowledge(majority_flushed, out);
             }

@@ -1,10 +1,10 @@
 //! Integration tests of shard hosting.
 
 mod digests;
-mod dropping;
-mod held;
+mod cleaner;
+mod retention_holds;
 mod host;
 mod node;
-mod past;
-mod pressure;
+mod past_incarnation;
+mod disk_pressure;
 mod removed;

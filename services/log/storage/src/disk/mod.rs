@@ -3,21 +3,21 @@
 //! Implementations return the operating system's errors unchanged, and never retry or buffer. The caller decides which
 //! errors are recoverable.
 
-mod home;
+mod data_dir;
 mod io_mode;
 mod read_only;
 mod real;
 mod sim;
-mod watched;
+mod observed;
 
 use std::io;
 use std::sync::Arc;
 
-pub use home::DirectoryMovedError;
+pub use data_dir::DirectoryMovedError;
 pub use read_only::ReadOnlyDisk;
 pub use real::RealDisk;
 pub use sim::{PowerLoss, SimDisk};
-pub use watched::{DiskObserver, ObservedDisk};
+pub use observed::{DiskObserver, ObservedDisk};
 
 use crate::aligned::AlignedBuf;
 

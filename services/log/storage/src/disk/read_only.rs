@@ -8,7 +8,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::home::DataDir;
+use super::data_dir::DataDir;
 use super::real::{available_bytes, list_files, read_uncached};
 use super::{Disk, DiskFile};
 

@@ -14,7 +14,7 @@ use nix::sys::statfs::{self, FsType, fstatfs};
 use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
 
-use super::home::DataDir;
+use super::data_dir::DataDir;
 use super::io_mode::{ModeChange, IoMode, IoModeSelector};
 use super::{Disk, DiskFile, write_zeros};
 use crate::aligned::{AlignedBuf, BLOCK, align_up};

@@ -9,7 +9,7 @@ use meridian_types::{
     Hlc, Lane, Offset, ProducerEpoch, ProducerId, Seq, ShardId, StreamId, TenantId, Timestamp,
 };
 
-use super::kept::StateRowUpdates;
+use super::state_rows::StateRowUpdates;
 use super::row_cache::RowCache;
 use super::rows::{LaneFrame, LaneRow, OffsetsRow, LocationsRow, MAX_FRAMES_PER_ROW, Row, TimeRow};
 use super::transactions::{TransactionStep, TransactionUpdates};

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 
 use super::apply::{FrameEffects, ApplyRun};
 use super::changes::LaneChanges;
-use super::dead_files::{DeadBytes, DeadBytesByFile};
+use super::dead_bytes::{DeadBytes, DeadBytesByFile};
 use super::keys::{self, COMPACTION_FORMAT, LATEST_FORMAT, FORMAT_KEY, Family, StoredFormat, BASE_FORMAT};
 use super::row_cache::RowCache;
 use super::rows::{LaneRow, OffsetsRow, LocationsRow, Row, TimeRow, find_locations_row, read_row, read_rows};

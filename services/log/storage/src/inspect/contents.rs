@@ -11,7 +11,7 @@ use crate::aligned::BLOCK;
 use crate::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
 use crate::identity::Secret;
 use crate::index::AppliedMark;
-use crate::place::FrameLocation;
+use crate::location::FrameLocation;
 use crate::record::Record;
 use crate::volume::{ReleasedFiles, ScannedEntry, ScannedFile, ScannedRound};
 

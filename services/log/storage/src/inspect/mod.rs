@@ -4,7 +4,7 @@
 //! it reports what a start would find.
 
 mod contents;
-mod finished;
+mod sealed_files;
 mod index;
 
 use std::cell::RefCell;
@@ -14,7 +14,7 @@ use std::sync::Arc;
 use meridian_types::{Seq, ShardId};
 
 pub use contents::{VolumeContents, FileContents, LaneContents, ShardContents};
-pub use finished::SealedFilesReport;
+pub use sealed_files::SealedFilesReport;
 pub use index::StoredIndex;
 
 use crate::aligned::{AlignedBuf, BLOCK};

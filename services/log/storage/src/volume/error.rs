@@ -4,11 +4,11 @@ use std::io;
 
 use meridian_types::{Seq, ShardId};
 
-use super::files::is_out_of_files;
+use super::file_cache::is_out_of_files;
 use crate::disk::DirectoryMovedError;
 use crate::frame::FrameError;
 use crate::identity::IdentityError;
-use crate::place::FrameLocation;
+use crate::location::FrameLocation;
 
 /// An error from opening a volume.
 #[derive(Debug, thiserror::Error)]

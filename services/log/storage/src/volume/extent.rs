@@ -9,7 +9,7 @@ use super::error::ReadError;
 use super::reader::VolumeReader;
 use crate::aligned::{AlignedBuf, BLOCK, align_up};
 use crate::frame::Frame;
-use crate::place::FrameLocation;
+use crate::location::FrameLocation;
 
 /// A buffered byte range of a volume file, returned by [`VolumeReader::read_extent`].
 pub struct Extent {

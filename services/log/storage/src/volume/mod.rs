@@ -6,10 +6,10 @@
 
 mod error;
 mod extent;
-mod file;
-mod files;
-mod lent;
-mod pace;
+mod file_header;
+mod file_cache;
+mod reserve_loan;
+mod fill_rate;
 mod reader;
 mod recovery;
 mod released;
@@ -18,10 +18,10 @@ mod replay_point;
 mod reserve;
 mod scan;
 mod span_reader;
-mod spans;
-mod stock;
+mod span_cache;
+mod file_pool;
 mod survey;
-mod told;
+mod integrity;
 mod zeroing;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -34,7 +34,7 @@ use meridian_types::{Seq, ShardId};
 
 pub use error::{ReadError, VolumeError, WriteError};
 pub use extent::Extent;
-pub use file::{FileHeader, FileHeaderError, file_name, file_number};
+pub use file_header::{FileHeader, FileHeaderError, file_name, file_number};
 pub use reader::VolumeReader;
 pub use recovery::{Damage, DamageKind, Recovered, TornTail};
 pub use released::ReleasedFiles;
@@ -43,23 +43,23 @@ pub use replay_point::{ReplayPoint, PendingReplayPoints};
 pub(crate) use reserve::free_space_for_startup;
 pub use scan::{ScannedEntry, ScannedFile, ScannedRound};
 pub use span_reader::SpanReader;
-pub(crate) use stock::FilePool;
-use stock::has_leftovers;
+pub(crate) use file_pool::FilePool;
+use file_pool::has_leftovers;
 pub(crate) use survey::read_released_files;
 pub use survey::survey;
 
 use crate::aligned::BLOCK;
 use crate::disk::{Disk, is_full};
 use crate::identity::DiskIdentity;
-use crate::place::FrameLocation;
+use crate::location::FrameLocation;
 use crate::record::{Entry, Promise};
 use crate::round::RoundBuilder;
-use crate::rules;
-use files::{VolumeFiles, is_out_of_files};
-use lent::ReserveLoan;
+use crate::invariants;
+use file_cache::{VolumeFiles, is_out_of_files};
+use reserve_loan::ReserveLoan;
 use recovery::{WritePosition, Recovery, max_round_len, padded_round_len};
 use replay_point::EMPTY_LOG;
-use spans::SpanCache;
+use span_cache::SpanCache;
 use survey::DirListing;
 
 /// The marker shows that the directory had volume files, which distinguishes data loss from a new volume.
@@ -707,7 +707,7 @@ impl Volume {
 
     fn write_release(&mut self, released: ReleasedFiles, applied: &[(ShardId, Seq)]) -> Result<(), WriteError> {
         let promises = self.promises.values().map(|promise| Entry::Promise(*promise));
-        let ends = self.tails.iter().filter(|_| rules::must_restate_ends());
+        let ends = self.tails.iter().filter(|_| invariants::must_restate_ends());
         let ends = ends.map(|(shard, tail)| (*shard, tail.seq.next()));
         let ends = ends.map(|(shard, from)| Entry::Truncation { shard, from });
         let doubts =

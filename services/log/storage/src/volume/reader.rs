@@ -9,13 +9,13 @@ use bytes::Bytes;
 use meridian_types::{Seq, ShardId};
 
 use super::error::ReadError;
-use super::files::{VolumeFiles, VolumeFile};
+use super::file_cache::{VolumeFiles, VolumeFile};
 use super::scan::ScannedFile;
-use super::spans::{MAX_SPAN_BYTES, SpanCache};
+use super::span_cache::{MAX_SPAN_BYTES, SpanCache};
 use crate::aligned::{AlignedBuf, BLOCK, align_up};
 use crate::frame::{FRAME_HEADER_BYTES, FRAME_PAYLOAD_BYTES_MAX, Frame, FrameHeader};
 use crate::identity::Secret;
-use crate::place::FrameLocation;
+use crate::location::FrameLocation;
 
 /// Files are scanned in chunks, so that a round does not wait behind a whole-file read.
 const SCAN_CHUNK_BYTES: usize = 1024 * 1024;

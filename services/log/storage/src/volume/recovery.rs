@@ -12,17 +12,17 @@ use std::sync::Arc;
 use meridian_types::{Seq, ShardId, counted};
 
 use super::error::VolumeError;
-use super::file::{FileHeader, FileHeaderError, file_name};
-use super::files::VolumeFiles;
+use super::file_header::{FileHeader, FileHeaderError, file_name};
+use super::file_cache::VolumeFiles;
 use super::released::ReleasedFiles;
 use super::replay::{RecoveredShard, Replay};
 use super::replay_point::{EMPTY_LOG, ReplayPoint};
-use super::told::RoundIntegrity;
+use super::integrity::RoundIntegrity;
 use crate::aligned::{AlignedBuf, BLOCK, align_up};
 use crate::disk::{Disk, DiskFile};
 use crate::frame::{FRAME_HEADER_BYTES, FrameError, FrameHeader};
 use crate::identity::Secret;
-use crate::place::FrameLocation;
+use crate::location::FrameLocation;
 use crate::record::{Promise, RECORD_BYTES, RECORD_KIND_MIN, Record, RecordError};
 use crate::round::{ROUND_HEADER_BYTES, RoundError, RoundHeader, CrcSeed};
 

@@ -9,7 +9,7 @@ use std::ops::RangeInclusive;
 use meridian_types::{Seq, ShardId};
 
 use crate::frame::{FrameHeader, FrameKind};
-use crate::place::FrameLocation;
+use crate::location::FrameLocation;
 use crate::record::{Promise, Record};
 use crate::seq_ranges::SeqRanges;
 

@@ -16,7 +16,7 @@ use meridian_types::{Boot, LeaderEpoch, Origin, Seq, ShardId, ShardNo};
 use parking_lot::Mutex;
 
 use crate::index::{CursorKind, Index, IndexError};
-use crate::place::FrameLocation;
+use crate::location::FrameLocation;
 use crate::record::Promise;
 
 const VERSION: u8 = 1;

@@ -4,11 +4,11 @@
 
 use meridian_types::ShardId;
 
-use super::file::{FileHeader, FileHeaderError};
+use super::file_header::{FileHeader, FileHeaderError};
 use crate::aligned::BLOCK;
 use crate::frame::{FRAME_HEADER_BYTES, FrameHeader};
 use crate::identity::Secret;
-use crate::place::FrameLocation;
+use crate::location::FrameLocation;
 use crate::record::{RECORD_BYTES, RECORD_KIND_MIN, Record};
 use crate::round::{ROUND_HEADER_BYTES, RoundHeader, CrcSeed};
 

@@ -9,7 +9,7 @@ use meridian_types::{Seq, ShardId};
 use super::error::ReadError;
 use super::reader::{VolumeReader, check_identity};
 use crate::frame::{FRAME_HEADER_BYTES, Frame};
-use crate::place::FrameLocation;
+use crate::location::FrameLocation;
 
 /// Reads a sequence of nearby frames; created by [`VolumeReader::span_reader`].
 pub struct SpanReader {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use meridian_types::{Seq, ShardId};
 
 use super::error::VolumeError;
-use super::file::{FileHeader, file_name, file_number};
+use super::file_header::{FileHeader, file_name, file_number};
 use super::recovery::{Recovered, Recovery};
 use super::released::ReleasedFiles;
 use super::replay_point::ReplayPoint;

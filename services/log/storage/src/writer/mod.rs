@@ -8,7 +8,7 @@
 //! either case.
 
 mod inline;
-mod rounds;
+mod round_writer;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -21,11 +21,11 @@ use std::time::{Duration, Instant};
 use meridian_types::{Seq, ShardId};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use crate::place::FrameLocation;
+use crate::location::FrameLocation;
 use crate::record::Entry;
 use crate::volume::{PendingReplayPoints, FilePool, Volume, VolumeReader, WriteError};
 use inline::InlineWriter;
-use rounds::RoundWriter;
+use round_writer::RoundWriter;
 
 /// Old data in recycled files is erased once no file has been filled for this long.
 const LEFTOVER_ERASE_DELAY: Duration = Duration::from_secs(5);

@@ -56,7 +56,7 @@ async fn preserves_moved_key_order_during_mirror_catch_up() {
     let mut nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
     let (mut eu, us) = (nodes.pop().unwrap(), nodes.pop().unwrap());
     let stream = StreamId(us.create_stream("jobs", 1).await.id);
-    crate::growth::increase_partitions(&us, "jobs", 16).await;
+    crate::add_partitions::increase_partitions(&us, "jobs", 16).await;
     put_queue(&eu, v1::QueueSettings { ordered_by_key: true, ..Default::default() }).await;
     let shard = |partition| shard_of(stream, Partition(partition), 4);
     let added = (1..16).find(|partition| shard(*partition) != shard(0)).unwrap();

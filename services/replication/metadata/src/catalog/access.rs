@@ -10,7 +10,7 @@ use meridian_access::{
 use meridian_types::{TenantName, Timestamp};
 use rpds::RedBlackTreeMapSync;
 
-use super::refusal::{CatalogError, CatalogErrorCode as Code};
+use super::error::{CatalogError, CatalogErrorCode as Code};
 use super::rows::ServiceAccountRow;
 
 /// Limited because every node holds all accounts in memory.

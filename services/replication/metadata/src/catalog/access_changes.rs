@@ -7,7 +7,7 @@ use meridian_types::{TenantId, TenantName, Timestamp};
 
 use super::command::AccessChange;
 use super::metering::Lifecycle;
-use super::refusal::{CatalogError, CatalogErrorCode as Code};
+use super::error::{CatalogError, CatalogErrorCode as Code};
 use super::reply::{Outcome, Reply};
 use super::rows::TenantRow;
 use super::state::Catalog;

@@ -10,7 +10,7 @@ use meridian_wire::v1::catalog_change_access::Change as WireChange;
 
 use super::access::Access;
 use super::command::AccessChange;
-use super::refusal::{CatalogError, CatalogErrorCode};
+use super::error::{CatalogError, CatalogErrorCode};
 use super::rows::ServiceAccountRow;
 
 fn parse<T: FromStr<Err: Display>>(text: &str) -> Result<T, CatalogError> {

@@ -19,7 +19,7 @@ use super::fields::{invalid_name, check_labels};
 use super::metering::Lifecycle;
 use super::nodes::check_node;
 use super::quotas::{check_quota, update_partition_count};
-use super::refusal::{CatalogError, CatalogErrorCode as Code, malformed, reject};
+use super::error::{CatalogError, CatalogErrorCode as Code, malformed, reject};
 use super::reply::{Outcome, Reply};
 use super::rows::{NodeRow, RegionRow, StreamRow, StreamSettings, TenantRow};
 use super::state::{RecordedReply, Catalog, BootstrapInfo, MAX_RECORDED_REPLIES};

@@ -8,7 +8,7 @@ use meridian_access::AUDIT_STREAM;
 use meridian_types::Timestamp;
 
 use super::command::AuditChange;
-use super::refusal::{CatalogError, CatalogErrorCode as Code, reject};
+use super::error::{CatalogError, CatalogErrorCode as Code, reject};
 use super::reply::{Outcome, Reply};
 use super::rows::StreamSettings;
 use super::state::Catalog;

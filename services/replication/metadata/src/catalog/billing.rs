@@ -12,7 +12,7 @@ use rpds::RedBlackTreeMapSync;
 
 use super::fields::{to_u16, parse_principal};
 use super::outbox::Outbox;
-use super::refusal::{CatalogError, malformed};
+use super::error::{CatalogError, malformed};
 
 /// The catalog's billing state. Cheap to clone, because versions share unchanged data.
 #[derive(Clone, Debug, Default, PartialEq)]

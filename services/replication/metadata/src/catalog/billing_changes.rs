@@ -16,7 +16,7 @@ use super::fields::{check_labels, check_name};
 use super::metering::start_metering;
 use super::organisations::put_organisation;
 use super::quotas::{delete_quota, put_quota};
-use super::refusal::{CatalogError, CatalogErrorCode as Code, malformed, reject};
+use super::error::{CatalogError, CatalogErrorCode as Code, malformed, reject};
 use super::reply::{Outcome, Reply};
 use super::state::Catalog;
 use crate::catalog::FeatureLevel;

@@ -12,7 +12,7 @@ use meridian_wire::v1;
 pub use meridian_wire::v1::catalog_billing::Change as BillingChange;
 use uuid::Uuid;
 
-use super::past::PastIncarnation;
+use super::past_incarnation::PastIncarnation;
 use super::rows::{NodeRow, RegionRow, ServiceAccountRow, StreamSettings};
 use super::trim_times::TrimTimes;
 

@@ -18,8 +18,8 @@ use super::command::{
     UpdateStream,
 };
 use super::fields::{invalid_name, parse_cursor, to_u16, parse_uuid};
-use super::past::{PastIncarnation, from_legacy};
-use super::refusal::{CatalogError, CatalogErrorCode, malformed};
+use super::past_incarnation::{PastIncarnation, from_legacy};
+use super::error::{CatalogError, CatalogErrorCode, malformed};
 use super::reply::{Outcome, Reply};
 use super::rows::{Deletion, NodeRow, RegionRetention, RegionRow, StreamRow, StreamSettings, TenantRow};
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use meridian_types::{Cursor, RegionId, Timestamp};
 
 use super::command::SettleDeletion;
-use super::refusal::malformed;
+use super::error::malformed;
 use super::reply::{Outcome, Reply};
 use super::rows::{Deletion, StreamRow};
 use super::state::Catalog;

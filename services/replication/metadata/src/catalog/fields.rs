@@ -6,7 +6,7 @@ use meridian_access::{PrincipalError, PrincipalName};
 use meridian_types::{Cursor, NameError, TenantName};
 use uuid::Uuid;
 
-use super::refusal::{CatalogError, CatalogErrorCode, malformed};
+use super::error::{CatalogError, CatalogErrorCode, malformed};
 
 /// Labels are limited in number and size, because every node holds them in memory.
 const MAX_LABELS: usize = 64;

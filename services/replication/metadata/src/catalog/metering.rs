@@ -10,7 +10,7 @@ use meridian_wire::v1::billing_fact::Fact;
 
 use super::MAX_BILLING_COMMAND_BYTES;
 use super::billing::{Billing, MeteringStart};
-use super::refusal::{CatalogError, malformed};
+use super::error::{CatalogError, malformed};
 use super::rows::{StreamRow, StreamSettings, TenantRow};
 use super::state::Catalog;
 

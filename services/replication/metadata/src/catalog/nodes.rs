@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use meridian_types::NodeId;
 
-use super::refusal::{CatalogError, CatalogErrorCode as Code, malformed, reject};
+use super::error::{CatalogError, CatalogErrorCode as Code, malformed, reject};
 use super::reply::{Outcome, Reply};
 use super::rows::{NodeRow, RegionRow};
 use super::state::Catalog;

@@ -12,7 +12,7 @@ use super::access_changes::system_tenant_error;
 use super::billing::{Billing, CardRow, OrganisationRow};
 use super::fields::{invalid_name, check_labels, check_name, parse_principal};
 use super::metering::{HOUR_MS, start_metering};
-use super::refusal::{CatalogError, CatalogErrorCode as Code, malformed, reject};
+use super::error::{CatalogError, CatalogErrorCode as Code, malformed, reject};
 use super::state::Catalog;
 
 /// An organisation's size is limited, because every node holds it in memory and its invoice must fit in one command.

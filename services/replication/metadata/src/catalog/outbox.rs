@@ -8,7 +8,7 @@ use meridian_wire::v1::billing_fact::Fact;
 use prost::Message as _;
 use rpds::RedBlackTreeMapSync;
 
-use super::refusal::{CatalogError, CatalogErrorCode as Code, reject};
+use super::error::{CatalogError, CatalogErrorCode as Code, reject};
 
 /// Creations that would add facts are rejected once this many bytes are pending, because every node holds them in
 /// memory.

@@ -10,7 +10,7 @@ use super::billing::Billing;
 use super::fields::{invalid_name, parse_principal};
 use super::metering::{HOUR_MS, start_metering};
 use super::organisations::require_user_tenant;
-use super::refusal::{CatalogError, CatalogErrorCode as Code, malformed, reject};
+use super::error::{CatalogError, CatalogErrorCode as Code, malformed, reject};
 use super::state::Catalog;
 
 /// The tenant or principal that a quota applies to.

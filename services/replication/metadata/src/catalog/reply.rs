@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use meridian_types::{ClusterUuid, NodeId, StreamId};
 
-use super::refusal::CatalogError;
+use super::error::CatalogError;
 use super::rows::{NodeRow, RegionRow, StreamRow};
 
 /// The result of a command.

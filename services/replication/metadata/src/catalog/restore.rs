@@ -6,8 +6,8 @@ use std::sync::Arc;
 use meridian_types::{Incarnation, NodeId, Origin, RegionId, RegionName, Seq, ShardId};
 
 use super::command::RestoreRegion;
-use super::past::PastIncarnation;
-use super::refusal::{CatalogError, CatalogErrorCode as Code, malformed, reject};
+use super::past_incarnation::PastIncarnation;
+use super::error::{CatalogError, CatalogErrorCode as Code, malformed, reject};
 use super::reply::{Outcome, Reply};
 use super::rows::{NodeRow, RegionRow};
 use super::state::Catalog;

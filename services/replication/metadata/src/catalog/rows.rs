@@ -9,7 +9,7 @@ use meridian_types::{
     StreamId, StreamName, TenantId, TenantName, Timestamp,
 };
 
-use super::past::PastIncarnation;
+use super::past_incarnation::PastIncarnation;
 use crate::catalog::FeatureLevel;
 
 /// A region, which is a failure domain.

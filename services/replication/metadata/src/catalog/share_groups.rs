@@ -6,7 +6,7 @@ use meridian_types::TenantId;
 use meridian_wire::v1;
 use rpds::RedBlackTreeMapSync;
 
-use super::refusal::{CatalogError, malformed};
+use super::error::{CatalogError, malformed};
 
 /// The most share groups with settings in one tenant. All of them fit in one response.
 const MAX_GROUPS: usize = 10_000;

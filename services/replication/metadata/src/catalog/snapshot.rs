@@ -12,7 +12,7 @@ use super::command::RequestId;
 use super::convert::{reply_from_wire, parse_request_id};
 use super::fields::parse_cursor;
 use super::quotas::update_partition_count;
-use super::refusal::CatalogError;
+use super::error::CatalogError;
 use super::rows::{Deletion, NodeRow, RegionRow, StreamRow, TenantRow};
 use super::state::{RecordedReply, Catalog, BootstrapInfo};
 use super::{access_wire, billing};

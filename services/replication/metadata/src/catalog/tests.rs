@@ -8,8 +8,8 @@ mod audit;
 mod billing;
 #[path = "deletions_tests.rs"]
 mod deletions;
-#[path = "keeping_tests.rs"]
-mod keeping;
+#[path = "retention_tests.rs"]
+mod retention;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use meridian_types::{Hlc, Lane, StreamId};
 use meridian_wire::v1;
 
-use super::refusal::{CatalogError, malformed};
+use super::error::{CatalogError, malformed};
 
 /// The HLC of the newest trimmed event, for some lanes of a stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -11,7 +11,7 @@ use super::election::{Promise, Eligibility, ElectionRound};
 use super::input::{FenceResponse, FenceOutcome, Heartbeat, Input};
 use super::liveness::Liveness;
 use super::rank::{Ranking, rank};
-use super::watch::{ShardContext, StepPlan, ShardTracker};
+use super::tracker::{ShardContext, StepPlan, ShardTracker};
 use crate::placement::{ChangeMembers, Placement, ShardRow};
 
 /// Drives a region's placement while this node leads the placement group. Created on gaining leadership and dropped on
@@ -305,7 +305,7 @@ impl Driver {
 impl ShardTracker {
     /// Clears the pending proposal once the shard's row has changed or the proposal has timed out.
     fn clear_finished_proposal(&mut self, row: Option<&ShardRow>, config: &Config, now: Timestamp) {
-        let is_pending = |proposal: &super::watch::PendingProposal| {
+        let is_pending = |proposal: &super::tracker::PendingProposal| {
             proposal.row.as_ref() == row && !has_elapsed(proposal.proposed_at, now, config.propose_timeout)
         };
         self.proposal = self.proposal.take().filter(is_pending);

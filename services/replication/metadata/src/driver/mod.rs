@@ -11,14 +11,14 @@ mod core;
 mod effect;
 mod election;
 mod input;
-mod lead;
+mod leadership;
 mod liveness;
 mod rank;
 mod repair;
 mod rules;
 #[cfg(test)]
 mod tests;
-mod watch;
+mod tracker;
 
 pub use config::Config;
 pub use core::Driver;

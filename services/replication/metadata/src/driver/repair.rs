@@ -8,7 +8,7 @@ use meridian_types::{NodeId, ShardId, Timestamp};
 use super::core::Driver;
 use super::input::LeaderReport;
 use super::rank::{Ranking, rank};
-use super::watch::{ShardContext, StepPlan, ShardTracker};
+use super::tracker::{ShardContext, StepPlan, ShardTracker};
 use crate::placement::{ChangeMembers, Move, Placement, ShardRow, majority};
 
 /// The next change that a replica set needs.

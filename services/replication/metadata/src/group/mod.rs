@@ -6,15 +6,15 @@
 
 mod config;
 mod handle;
-mod keeper;
+mod membership;
 mod lease;
 mod network;
 mod peers;
 mod propose;
 mod server;
 mod session;
-mod spread;
-mod standing;
+mod propagation;
+mod quorum_status;
 mod stray;
 #[cfg(test)]
 mod tests;
@@ -26,7 +26,7 @@ use tokio::runtime::Runtime;
 
 pub use config::{Config, FatalHandler, abort};
 pub use handle::{CatalogHandle, GroupHandle, PlacementHandle, Role, Status};
-pub use keeper::DesiredMembersFn;
+pub use membership::DesiredMembersFn;
 pub use lease::StaleStateError;
 pub use peers::{ConnectError, PeerChannels};
 pub use propose::{BootstrapError, ProposeError};

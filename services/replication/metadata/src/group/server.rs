@@ -21,7 +21,7 @@ use super::handle::GroupHandle;
 use super::peers::MAX_MESSAGE_BYTES;
 use super::propose::Attempt;
 use super::session::{GroupRaft, Shared};
-use super::standing::PROBE_TIMEOUT;
+use super::quorum_status::PROBE_TIMEOUT;
 use crate::catalog::Catalog;
 use crate::machine::StateMachine;
 use crate::placement::Placement;

@@ -3,7 +3,7 @@
 //! A step never depends on an unreachable node: a new voter set must have a reachable majority, and a node becomes a
 //! voter only once it has caught up.
 
-mod standing;
+mod quorum_status;
 #[cfg(test)]
 mod tests;
 
@@ -12,7 +12,7 @@ use std::fmt;
 
 use meridian_types::{NodeId, RegionId, listed};
 
-pub use standing::QuorumStatus;
+pub use quorum_status::QuorumStatus;
 
 /// Determines how many nodes of a group vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

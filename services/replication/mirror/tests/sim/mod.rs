@@ -5,8 +5,8 @@
 //! ordered channels and disks with delays, a TCP-like network that can be cut at any message or go silent forever,
 //! process crashes and clock jumps.
 
-mod ends;
-mod laws;
+mod drivers;
+mod invariants;
 mod site;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,7 +27,7 @@ use meridian_types::{
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
 
-use laws::Invariants;
+use invariants::Invariants;
 use site::{Observation, SimShard};
 
 pub const SHARDS: usize = 3;

@@ -9,7 +9,7 @@ use tonic::codegen::{Service, StdError, http};
 use tonic::{Code, Status, transport};
 
 use super::dial::{LazyConnection, ConnectErrorSlot, TLS_REQUIRED};
-use super::founding::ClusterPin;
+use super::cluster_pin::ClusterPin;
 
 /// A transport channel and the credentials sent on it.
 #[derive(Clone)]

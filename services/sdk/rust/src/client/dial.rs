@@ -21,7 +21,7 @@ use tonic::codegen::http::Uri;
 use tonic::codegen::{Service, StdError};
 use tonic::transport::{self, Endpoint};
 
-use super::inside::InProcessConnector;
+use super::in_process::InProcessConnector;
 use crate::fault::ConnectError;
 use crate::tls::{CertificateError, TlsOptions};
 

@@ -1,15 +1,15 @@
 //! Manages the connections to the nodes of one region, and retries calls.
 
-mod addressed;
-mod alive;
+mod targeted;
+mod liveness;
 mod channel;
 mod dial;
-mod founding;
-mod inside;
-mod learn;
+mod cluster_pin;
+mod in_process;
+mod discovery;
 mod nodes;
 mod routes;
-mod shown;
+mod credentials;
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -38,22 +38,22 @@ use tonic::codegen::{StdError, http};
 use tonic::transport::Endpoint;
 use tonic::{Response, Status};
 
-use self::addressed::Forwarding;
-pub(crate) use self::addressed::{TargetNodes, ClusterClient, cluster};
-pub(crate) use self::alive::LivenessMonitor;
-use self::alive::keep_alive;
+use self::targeted::Forwarding;
+pub(crate) use self::targeted::{TargetNodes, ClusterClient, cluster};
+pub(crate) use self::liveness::LivenessMonitor;
+use self::liveness::keep_alive;
 pub(crate) use self::channel::Channel;
 use self::dial::{LazyConnection, ConnectErrorSlot, LazyTls};
-use self::founding::ClusterPin;
-pub(crate) use self::inside::InProcessConnector;
-use self::learn::Discovery;
+use self::cluster_pin::ClusterPin;
+pub(crate) use self::in_process::InProcessConnector;
+use self::discovery::Discovery;
 pub(crate) use self::nodes::NodeIndex;
 use self::nodes::NodeTable;
 use self::routes::Routes;
-use self::shown::Credentials;
+use self::credentials::Credentials;
 use crate::backoff::Backoff;
 use crate::fault::{self, ConnectError, Fault};
-use crate::trouble::NodeErrors;
+use crate::node_errors::NodeErrors;
 use crate::{
     Admin, ApiKey, ApiKeyError, CertificateError, ClientOptions, ConsumeError, Consumer, ConsumerOptions,
     PublishError, Publisher, PublisherOptions, SdkError, TlsOptions,

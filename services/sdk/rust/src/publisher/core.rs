@@ -11,8 +11,8 @@
 //!
 //! Failover to another region has its own rules, in `failover`.
 
-mod elsewhere;
-mod growth;
+mod failover;
+mod repartition;
 mod recreated;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -29,13 +29,13 @@ use rand::rngs::StdRng;
 use super::error::{PublishError, Stored};
 use super::partition::{DroppedBatch, Partition, Session, BatchState, stored_after_attempts};
 use super::receipt::Waiters;
-use super::spare::BufferPool;
-use super::wanted::DurabilityRequirement;
+use super::buffer_pool::BufferPool;
+use super::durability::DurabilityRequirement;
 use crate::backoff::{jitter, exponential_delay};
 use crate::client::NodeIndex;
 use crate::fault::{self, Fault};
-use crate::trouble::NodeErrors;
-use elsewhere::RegionHealth;
+use crate::node_errors::NodeErrors;
+use failover::RegionHealth;
 use recreated::RecreatedStream;
 
 /// After this long without a response, the leaders are refreshed, since the node may have lost leadership.
@@ -424,7 +424,7 @@ impl<W: Waiters> Core<W> {
     pub(crate) fn on_response(&mut self, now: Instant, response: PublishBatchesResponse) {
         // An abandoned request's response may describe a deleted stream.
         if self.attempts.get(&response.request_id).is_some_and(|attempt| !attempt.is_abandoned) {
-            self.on_partitions(now, growth::reported_partitions(&response));
+            self.on_partitions(now, repartition::reported_partitions(&response));
         }
         self.region_health.on_response(now, &response);
         self.apply_response(now, response);

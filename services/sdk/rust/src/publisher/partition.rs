@@ -13,7 +13,7 @@ use meridian_types::{ProducerEpoch, ProducerId};
 
 use super::error::{PublishError, Stored};
 use super::receipt::Waiters;
-use super::spare::BufferPool;
+use super::buffer_pool::BufferPool;
 use crate::client::NodeIndex;
 
 /// The window size in batches. Matches Kafka's `max.in.flight.requests.per.connection` with idempotence.

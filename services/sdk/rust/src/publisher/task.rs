@@ -15,7 +15,7 @@ use super::Shared;
 use super::core::LEADER_PROBE_AFTER;
 use super::error::{PublishError, Stored};
 use super::outgoing::{RequestBody, ChannelWithBody};
-use super::regions::{RegionTarget, ProbeResult, Regions};
+use super::failover::{RegionTarget, ProbeResult, Regions};
 use super::timer::Timer;
 use super::wake::{ConnectionWaker, EndOnDrop};
 use crate::backoff::Backoff;

@@ -3,7 +3,7 @@
 mod admin;
 mod consuming;
 mod durability;
-mod elsewhere;
+mod region_failover;
 mod failover;
 mod fake;
 mod groups;
@@ -15,4 +15,4 @@ mod scenarios;
 mod support;
 mod tls;
 mod vectors;
-mod waking;
+mod wakeups;

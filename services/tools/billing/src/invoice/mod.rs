@@ -1,9 +1,9 @@
 //! Implements `meridian invoice`, which manages drafts, sealed invoices and credit notes.
 
-pub mod form;
+pub mod export;
 pub mod page;
-mod proof;
-pub mod which;
+mod audit;
+pub mod selector;
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
@@ -13,10 +13,10 @@ use meridian_terminal::exit::{Exit, Outcome};
 use meridian_terminal::{human, output};
 use serde_json::{Value, json};
 
-use self::form::OutputArgs;
-use self::which::InvoiceSelector;
-use super::asking::{ConnectionArgs, ResourceName, ConfirmArgs, with_suggestions, check_empty_list, to_failure};
-use super::words;
+use self::export::OutputArgs;
+use self::selector::InvoiceSelector;
+use super::common::{ConnectionArgs, ResourceName, ConfirmArgs, with_suggestions, check_empty_list, to_failure};
+use super::text;
 
 /// Subcommands of `meridian invoice`.
 #[derive(Debug, Subcommand)]
@@ -38,10 +38,10 @@ pub enum Command {
     /// Verify a sealed invoice by recomputing it locally from the stream system/usage. Exits with code 1 if the result
     /// differs.
     #[command(visible_alias = "verify")]
-    Replay(proof::Replay),
+    Replay(audit::Replay),
     /// Show the pricing steps and usage frames (usage records) behind an invoice line. Exits with code 1 if the sum of
     /// the frames differs from the line.
-    Explain(proof::Explain),
+    Explain(audit::Explain),
 }
 
 /// Arguments for `invoice preview`.
@@ -50,7 +50,7 @@ pub struct Preview {
     /// Name of the organisation.
     organisation: String,
     /// Month in UTC: YYYY-MM, `this` or `last`. Default: the current month.
-    #[arg(long, value_name = "MONTH", value_parser = words::parse_month)]
+    #[arg(long, value_name = "MONTH", value_parser = text::parse_month)]
     month: Option<Month>,
     /// Preview the invoice that `invoice seal --final` would create, including any unspent part of an active spending
     /// commitment.
@@ -69,7 +69,7 @@ pub struct Seal {
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     organisation: Option<String>,
     /// Month in UTC: YYYY-MM, `this` or `last`.
-    #[arg(long, value_name = "MONTH", default_value = "last", value_parser = words::parse_month)]
+    #[arg(long, value_name = "MONTH", default_value = "last", value_parser = text::parse_month)]
     month: Month,
     /// Seal even if the month has not ended in all regions. The usage recorded so far is billed, and the rest becomes
     /// an adjustment on the next invoice.
@@ -94,7 +94,7 @@ pub struct List {
     /// List only the invoices of this organisation.
     organisation: Option<String>,
     /// List only the invoices for this month: YYYY-MM, `this` or `last`.
-    #[arg(long, value_name = "MONTH", value_parser = words::parse_month)]
+    #[arg(long, value_name = "MONTH", value_parser = text::parse_month)]
     month: Option<Month>,
     /// Print JSON, one object per line.
     #[arg(long)]
@@ -140,7 +140,7 @@ pub struct Credit {
 pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Preview(Preview { organisation, month, is_final, form, asked }) => {
-            let (admin, invoice_ref) = (asked.admin()?, which::ref_for_month(&organisation, month));
+            let (admin, invoice_ref) = (asked.admin()?, selector::ref_for_month(&organisation, month));
             let exit = if is_final {
                 Box::pin(form.preview_final(&admin, &invoice_ref)).await?
             } else {
@@ -156,8 +156,8 @@ pub async fn run(command: Command) -> Outcome {
         Command::Seal(args) => seal(args).await,
         Command::List(args) => list(args).await,
         Command::Credit(args) => credit(args).await,
-        Command::Replay(args) => Box::pin(proof::replay(args)).await,
-        Command::Explain(args) => Box::pin(proof::explain(args)).await,
+        Command::Replay(args) => Box::pin(audit::replay(args)).await,
+        Command::Explain(args) => Box::pin(audit::explain(args)).await,
     }
 }
 
@@ -198,7 +198,7 @@ async fn list(List { organisation, month, json, asked }: List) -> Outcome {
     let (admin, organisation) = (asked.admin()?, organisation.unwrap_or_default());
     let request = v1::ListInvoicesRequest {
         organisation: organisation.clone(),
-        month: words::month_param(month),
+        month: text::month_param(month),
         ..Default::default()
     };
     let invoices = admin.list_invoices(request).await.map_err(to_failure)?;
@@ -214,7 +214,7 @@ async fn list(List { organisation, month, json, asked }: List) -> Outcome {
 
 async fn credit(Credit { which, reason, line, amount, json, sure, asked }: Credit) -> Outcome {
     let admin = asked.admin()?;
-    let invoice = which::fetch_sealed(&admin, &which.to_ref()).await?;
+    let invoice = selector::fetch_sealed(&admin, &which.to_ref()).await?;
     let amount_text = amount
         .as_ref()
         .map_or("the remaining amount".to_owned(), |amount| format!("{amount} {}", invoice.currency));

@@ -3,10 +3,10 @@
 use meridian_sdk::v1::{self, invoice};
 use meridian_terminal::output::Page;
 use meridian_terminal::table::Column::{Number, Text};
-use meridian_terminal::{human, moment, table};
+use meridian_terminal::{human, timestamp, table};
 use serde_json::{Value, json};
 
-use crate::words;
+use crate::text;
 
 /// Returns a title with the invoice's number (or "draft"), organisation and month.
 pub fn title(invoice: &v1::Invoice) -> String {
@@ -29,7 +29,7 @@ pub fn detail_page(invoice: &v1::Invoice, credit_notes: &[v1::Invoice]) -> Page 
     let mut page = Page::default();
     page.line(title(invoice));
     let early = if invoice.early { ", before the end of the month" } else { "" };
-    let sealed = (invoice.sealed_at_ms > 0).then(|| format!("{}{early}", moment::format_utc(invoice.sealed_at_ms)));
+    let sealed = (invoice.sealed_at_ms > 0).then(|| format!("{}{early}", timestamp::format_utc(invoice.sealed_at_ms)));
     let card = (!invoice.rate_card.is_empty())
         .then(|| format!("{}, version {}", invoice.rate_card, invoice.rate_card_version));
     for (name, value) in [
@@ -53,7 +53,7 @@ pub fn detail_page(invoice: &v1::Invoice, credit_notes: &[v1::Invoice]) -> Page 
         let rows = invoice
             .tenants
             .iter()
-            .map(|row| vec![row.name.clone(), row.amount.clone(), words::format_labels(&row.labels)]);
+            .map(|row| vec![row.name.clone(), row.amount.clone(), text::format_labels(&row.labels)]);
         table::append(&mut page, &[Text("tenant"), Number(&invoice.currency), Text("labels")], rows);
     }
     if !credit_notes.is_empty() {
@@ -93,7 +93,7 @@ pub fn add_lines_table(page: &mut Page, lines: &[v1::InvoiceLine], currency: &st
 /// Formats a table with one row per invoice.
 pub fn list_page(invoices: &[v1::Invoice]) -> Page {
     let rows = invoices.iter().cloned().map(|row| {
-        let sealed = moment::format_utc(row.sealed_at_ms);
+        let sealed = timestamp::format_utc(row.sealed_at_ms);
         vec![row.number, row.organisation, row.month, row.total, row.currency, sealed, row.corrects]
     });
     let columns = [

@@ -15,7 +15,7 @@ use uuid::Uuid;
 use super::{KafkaClient, check_error_code};
 use crate::ImportError;
 use crate::offset_map::KafkaOffset;
-use crate::sift::FetchedRecords;
+use crate::convert::FetchedRecords;
 
 const READ_COMMITTED: i8 = 1;
 /// How long a broker waits for records before it returns an empty fetch.

@@ -7,7 +7,7 @@ use kafka_protocol::messages::{BrokerId, DescribeConfigsRequest, MetadataRequest
 
 use super::{KafkaClient, check_error_code};
 use crate::ImportError;
-use crate::notes::SourceTopic;
+use crate::journal_entry::SourceTopic;
 use crate::settings::Address;
 
 const TOPIC_RESOURCE_TYPE: i8 = 2;

@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use meridian_access::{ApiKey, KeyId};
 use meridian_sdk::v1::Grant;
 use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::{human, moment, near, output, private_file};
+use meridian_terminal::{human, timestamp, suggest, output, private_file};
 
 use super::{ConnectionArgs, DeleteArgs, List, report_deletion};
 
@@ -92,7 +92,7 @@ async fn create(args: Create) -> Outcome {
         }
     });
     let grant = Grant { principal: args.principal.clone(), ..Grant::default() };
-    let created = near::for_grant(&admin, &grant, created).await?;
+    let created = suggest::for_grant(&admin, &grant, created).await?;
     let id = created.key.map(|key| key.id).unwrap_or_default();
     match (file, &args.file) {
         (Some(mut file), Some(path)) => {
@@ -118,7 +118,7 @@ async fn create(args: Create) -> Outcome {
 
 async fn list(args: List) -> Outcome {
     let time = |ms: u64, label: &str, never: &str| {
-        if ms == 0 { never.to_owned() } else { format!("{label} {}", moment::format_utc(ms)) }
+        if ms == 0 { never.to_owned() } else { format!("{label} {}", timestamp::format_utc(ms)) }
     };
     for key in args.asked.admin()?.list_api_keys().await? {
         if args.json {
@@ -135,7 +135,7 @@ async fn list(args: List) -> Outcome {
             "{}  {:<32} created {}, {}, {}",
             key.id,
             key.principal,
-            moment::format_utc(key.created_at_ms),
+            timestamp::format_utc(key.created_at_ms),
             time(key.expires_at_ms, "expires", "does not expire"),
             time(key.last_used_ms, "last used", "never used"),
         ))?;

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use meridian_access::Permission;
 use meridian_node::config::NodeConfig;
-use meridian_node::{folder, owner_key};
+use meridian_node::{data_dir, owner_key};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::{human, moment, output};
+use meridian_terminal::{human, timestamp, output};
 use serde::Serialize;
 
 use super::ConnectionArgs;
@@ -102,11 +102,11 @@ async fn who_am_i(args: WhoAmI) -> Outcome {
     if let Some(key) = row.api_key {
         let expiry = row
             .expires_at_ms
-            .map_or("does not expire".to_owned(), |expiry| format!("expires {}", moment::format_utc(expiry)));
+            .map_or("does not expire".to_owned(), |expiry| format!("expires {}", timestamp::format_utc(expiry)));
         output::line(format_args!("API key {key}, {expiry}"))?;
     }
     if let Some(expiry) = row.certificate_expires_at_ms {
-        output::line(format_args!("certificate, expires {}", moment::format_utc(expiry)))?;
+        output::line(format_args!("certificate, expires {}", timestamp::format_utc(expiry)))?;
     }
     for grant in &row.grants {
         output::line(format_args!("{} on {}", grant.role, grant.resource))?;
@@ -135,7 +135,7 @@ async fn can(args: Can) -> Outcome {
 
 fn new_owner(args: &NewOwner) -> Outcome {
     let config = NodeConfig::load(&args.config).map_err(|error| Failure::input(error.to_string()))?;
-    folder::read_identity(&config).map_err(|error| Failure::input(error.to_string()))?;
+    data_dir::read_identity(&config).map_err(|error| Failure::input(error.to_string()))?;
     if !config.is_founder() {
         return Err(Failure::input(format!(
             "node {} is not a founder; run this command on a node that is listed in cluster.founders",

@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use meridian_access::Role;
 use meridian_sdk::v1;
 use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::{human, near, output};
+use meridian_terminal::{human, suggest, output};
 use serde::Serialize;
 
 use super::{ConnectionArgs, DeleteArgs, List};
@@ -65,7 +65,7 @@ pub async fn run(command: Command) -> Outcome {
             let message = grant.to_wire().await?;
             let admin = grant.asked.admin()?;
             let created = admin.create_grant(message.clone()).await;
-            let created = near::for_grant(&admin, &message, created).await?;
+            let created = suggest::for_grant(&admin, &message, created).await?;
             print_result(if created { "now has role" } else { "already has role" }, &message);
         }
         Command::Delete(DeleteArgs { what: grant, ignore_not_found }) => {

@@ -13,7 +13,7 @@ use clap::Args;
 use meridian_connect::target::Target;
 use meridian_sdk::Admin;
 use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::{human, near};
+use meridian_terminal::{human, suggest};
 use meridian_types::TenantName;
 
 /// The resource name for the whole cluster.
@@ -67,7 +67,7 @@ fn qualify_resource(tenant: &TenantName, text: &str) -> Result<String, Failure> 
         return Ok(text.to_owned());
     }
     let qualified = format!("{tenant}/{text}");
-    if near::is_typo(text, CLUSTER_RESOURCE) {
+    if suggest::is_typo(text, CLUSTER_RESOURCE) {
         return Err(Failure::input(format!(
             "did you mean {CLUSTER_RESOURCE}? That resource means the whole cluster. For a stream named {text}, \
              write {qualified}"

@@ -4,7 +4,7 @@ use meridian_metadata::catalog::MAX_FEATURE_LEVEL;
 use meridian_wire::{ApiError, Reason, v1};
 
 use crate::admin::Admin;
-use meridian_reads::node_word::usage;
+use meridian_reads::node_report::usage;
 
 /// Describes this node.
 ///

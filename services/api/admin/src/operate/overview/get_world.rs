@@ -5,7 +5,7 @@ use meridian_types::RegionId;
 use meridian_wire::{ApiError, v1};
 
 use crate::admin::Admin;
-use crate::operate::overview::far_regions::query_region;
+use crate::operate::overview::remote_regions::query_region;
 use meridian_overview::{RegionReport, HISTORY_RETENTION_MS, view};
 
 /// Returns the status of all regions and the links between them.

@@ -2,10 +2,10 @@
 //!
 //! This module only gathers the regions' status reports. The top-level `world` module evaluates them.
 
-mod far_regions;
+mod remote_regions;
 pub(crate) mod get_node;
 pub(crate) mod get_world;
-mod older_nodes;
-pub(crate) mod own_region;
+mod legacy_nodes;
+pub(crate) mod local_region;
 pub mod samples;
-pub mod world_server;
+pub mod server;

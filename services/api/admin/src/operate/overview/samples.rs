@@ -6,10 +6,10 @@ use std::time::Duration;
 use meridian_types::NodeId;
 
 use crate::admin::Admin;
-use crate::operate::overview::far_regions::query_node;
-use crate::operate::overview::own_region::current_region_report;
+use crate::operate::overview::remote_regions::query_node;
+use crate::operate::overview::local_region::current_region_report;
 use meridian_overview::SAMPLE_INTERVAL_MS;
-use meridian_reads::own_replicas::run_blocking;
+use meridian_reads::local_replicas::run_blocking;
 
 /// Interval at which the shards' ingest totals are read.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -11,13 +11,13 @@ use tokio::sync::mpsc::Permit;
 use tokio::time::Instant;
 use v1::subscribe_response::Response as Out;
 
-use super::learn::KeyIndex;
+use super::key_scan::KeyIndex;
 use super::{CloseReason, Subscription, saturating_i64};
 use crate::gateway::quota_table::limit::LimitKind;
-use crate::quotas::counting::meter_read;
-use crate::subscribe::delivered::{DeliveryTracker, count_delivered};
+use crate::quotas::accounting::meter_read;
+use crate::subscribe::delivery_tracker::{DeliveryTracker, count_delivered};
 use crate::subscribe::delivery_format::{self, RESPONSE_OVERHEAD_BYTES, BatchSplitter};
-use crate::subscribe::packing::ResponseChunk;
+use crate::subscribe::response_packer::ResponseChunk;
 use crate::subscribe::read_plan::{DueRead, Gap, NewBatches};
 use crate::subscribe::time_filter::Selection;
 use meridian_reads::gap_search::ReadMode;

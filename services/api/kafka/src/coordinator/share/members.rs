@@ -11,7 +11,7 @@ use kafka_protocol::ResponseError;
 use meridian_coordination::kafka::{MEMBER_OVERHEAD_BYTES, MAX_MEMBERS};
 use uuid::Uuid;
 
-use super::room::{MemoryBudget, Reservation};
+use super::budget::{MemoryBudget, Reservation};
 use crate::coordinator::GroupName;
 
 /// A member is removed after this long without a heartbeat, as in Kafka.

@@ -4,10 +4,10 @@
 //!
 //! Leases are released when their session or connection ends, so that none is left that no client can settle.
 
-pub(crate) mod holding;
+pub(crate) mod session_state;
 pub(crate) mod members;
-pub(crate) mod room;
-pub(crate) mod sharing;
+pub(crate) mod budget;
+pub(crate) mod session;
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -15,10 +15,10 @@ use std::sync::{Arc, Weak};
 use kafka_protocol::ResponseError;
 use parking_lot::Mutex;
 
-use crate::bus::Caller;
+use crate::backend::Caller;
 use members::Members;
-use room::MemoryBudget;
-use sharing::{ShareMemberId, ShareSession};
+use budget::MemoryBudget;
+use session::{ShareMemberId, ShareSession};
 
 /// The share group members and share sessions on this node.
 pub(crate) struct ShareGroups<C: Caller> {

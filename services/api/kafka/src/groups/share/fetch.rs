@@ -18,10 +18,10 @@ use tokio::time::{Instant, sleep_until};
 use super::acknowledge::{Acknowledgements, FINAL_EPOCH, INITIAL_EPOCH, acknowledge, close_session, resume_session, collect_acks, share_member_id};
 use super::records::{Record, encode_batches};
 use super::{ShareError, error_fields};
-use crate::coordinator::share::holding::{Lease, AckBatch};
-use crate::coordinator::share::sharing::{MAX_EVENTS_PER_CALL, ShareSession, release_leases};
-use crate::groups::bus_groups::stream_ref;
-use crate::groups::{group_by_topic, rights};
+use crate::coordinator::share::session_state::{Lease, AckBatch};
+use crate::coordinator::share::session::{MAX_EVENTS_PER_CALL, ShareSession, release_leases};
+use crate::groups::native_groups::stream_ref;
+use crate::groups::{group_by_topic, permissions};
 use crate::session::Session;
 use crate::topic::find;
 use crate::{Caller, Direction};
@@ -73,7 +73,7 @@ async fn handle_fetch<C: Caller>(
         let topics = group_by_topic(acks.keys().map(|partition| (*partition, ()))).into_keys();
         let streams: Vec<_> =
             topics.filter_map(|id| Some(find::by_id(caller, id)?.stream().name.clone())).collect();
-        rights::check_consume(caller, &member_id.group, &streams).await?;
+        permissions::check_consume(caller, &member_id.group, &streams).await?;
         session.share_sessions().open(caller.clone(), member_id)?
     } else {
         resume_session(session, &member_id, epoch)?

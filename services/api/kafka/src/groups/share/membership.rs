@@ -18,8 +18,8 @@ use super::{ShareError, error_fields};
 use crate::Caller;
 use crate::coordinator::GroupName;
 use crate::coordinator::share::members::{Member, MemberProfile};
-use crate::groups::bus_groups::{get_any, list_queues};
-use crate::groups::{owned_str, rights, str_bytes};
+use crate::groups::native_groups::{get_any, list_queues};
+use crate::groups::{owned_str, permissions, str_bytes};
 use crate::session::Session;
 use crate::topic::{find, names};
 
@@ -87,7 +87,7 @@ async fn handle_heartbeat<C: Caller>(
     let requested = request.subscribed_topic_names.as_ref();
     let subscription = requested.map_or(previous.topic_names, |requested| requested.iter().map(|name| owned_str(name)).collect());
     let topic_names: Vec<&str> = subscription.iter().map(|name| &**name).collect();
-    let context = rights::authorize_member(session, &name, id, &topic_names).await?;
+    let context = permissions::authorize_member(session, &name, id, &topic_names).await?;
     let mut assigned = BTreeMap::new();
     for topic_name in topic_names {
         let topic = names::resolve(topic_name, |stream| caller.cached_stream(stream));
@@ -164,7 +164,7 @@ async fn describe<C: Caller>(session: &Session<C>, id: &str) -> Result<Described
                 format!("share group {id} does not exist"),
             ));
         }
-        rights::check_view(caller, &name, &[]).await?;
+        permissions::check_view(caller, &name, &[]).await?;
     }
     let mut groups = session.groups().shares.members.lock();
     let members = groups.live_groups(Instant::now()).get(&name).into_iter().flatten();

@@ -26,7 +26,7 @@ use kafka_protocol::protocol::StrBytes;
 use meridian_wire::ApiError;
 
 use super::str_bytes;
-use crate::refusals;
+use crate::error_codes;
 
 /// A Kafka error code, with a message if the code alone is unclear.
 #[derive(Clone, Debug)]
@@ -42,7 +42,7 @@ impl ShareError {
 
     /// Converts a backend error to a partition-level error.
     fn for_partition(error: &ApiError) -> Self {
-        Self::new(refusals::error(error), &error.message)
+        Self::new(error_codes::error(error), &error.message)
     }
 }
 
@@ -55,7 +55,7 @@ impl From<ResponseError> for ShareError {
 /// Converts a backend error to a group-level error.
 impl From<ApiError> for ShareError {
     fn from(error: ApiError) -> Self {
-        Self::new(refusals::group_error(&error), error.message)
+        Self::new(error_codes::group_error(&error), error.message)
     }
 }
 

@@ -28,7 +28,7 @@ use uuid::Uuid;
 use super::settings::preset_settings;
 use super::{ShareError, has_members, error_fields};
 use crate::coordinator::GroupName;
-use crate::groups::bus_groups::{delete_group, get_queue, list_queues, stream_name, stream_ref};
+use crate::groups::native_groups::{delete_group, get_queue, list_queues, stream_name, stream_ref};
 use crate::groups::str_bytes;
 use crate::session::Session;
 use crate::topic::find;

@@ -8,7 +8,7 @@ use meridian_types::StreamName;
 use meridian_wire::{ApiError, Reason, v1};
 
 use crate::Caller;
-use crate::groups::bus_groups::{get_queue, list_queues, stream_name, stream_ref};
+use crate::groups::native_groups::{get_queue, list_queues, stream_name, stream_ref};
 use crate::topic::internal::SHARE_STATE_STREAM;
 
 /// How long to wait for all nodes to learn of the presets stream.

@@ -5,7 +5,7 @@ mod leaders;
 mod property;
 mod repairs;
 mod replicas;
-mod world;
+mod sim_cluster;
 
 use std::time::Duration;
 

@@ -3,7 +3,7 @@
 
 use rand::RngExt as _;
 
-use super::world::{STEP_MS, SimCluster};
+use super::sim_cluster::{STEP_MS, SimCluster};
 use super::*;
 
 const SEEDS: u64 = 400;

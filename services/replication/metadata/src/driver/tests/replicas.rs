@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use rand::RngExt as _;
 
-use super::world::SimCluster;
+use super::sim_cluster::SimCluster;
 use super::*;
 
 /// A log holds the epoch of each frame. Epoch and position together identify a frame.

@@ -3,7 +3,7 @@
 
 mod history;
 mod scenario;
-mod world;
+mod cluster;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
@@ -20,7 +20,7 @@ use meridian_sdk::{
 use scenario::{Scenario, Step};
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
-use world::TestCluster;
+use cluster::TestCluster;
 
 const SCENARIO_TIMEOUT: Duration = Duration::from_secs(60);
 /// The name of the group or queue.

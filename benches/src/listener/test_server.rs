@@ -1,0 +1,139 @@
+//! Runs client loads against one of the two compared servers. Each load uses a new topic, which must end up with
+//! exactly the acknowledged events.
+
+use std::cell::Cell;
+use std::fs::File;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+
+use super::turns::Throughput;
+use crate::cluster::{Reader, Sender};
+use crate::error::{BenchError, io};
+use crate::kafka::{Broker, Mode};
+use crate::measure::build_outcome;
+use crate::pace::Clock;
+use crate::plan::{Topology, PublishLoad, BatchMode, Timings, Tuning};
+use crate::record::Outcome;
+use crate::ack_tracker::AckTracker;
+use crate::usage::{CpuSnapshot, Usage, NodeProcess};
+use crate::warm::WarmUp;
+use crate::{load, read};
+
+/// Unmeasured time at the start of each load. librdkafka may need half of it to obtain its producer ID.
+const LOAD_WARM_UP: Duration = Duration::from_secs(1);
+/// The warm-up covers every kind of request that is measured. Kafka's Java producer sends 16 KiB batches.
+const WARM_UP_MODES: [Mode; 3] = [Mode::Single, Mode::Batches(16 << 10), Mode::Batched];
+/// Measured time for each warm-up mode.
+const WARM_UP_SAMPLE_DURATION: Duration = Duration::from_millis(250);
+
+/// A server that speaks Kafka's protocol.
+pub struct TestServer<'a> {
+    /// Meridian or Kafka.
+    pub name: &'static str,
+    pub broker: &'a Broker,
+    /// The server's processes.
+    pub nodes: Vec<NodeProcess>,
+    /// A directory on the disk that the server writes to.
+    dir: &'a Path,
+    next_topic: Cell<u32>,
+}
+
+impl<'a> TestServer<'a> {
+    pub fn new(name: &'static str, broker: &'a Broker, nodes: Vec<NodeProcess>, dir: &'a Path) -> Self {
+        Self { name, broker, nodes, dir, next_topic: Cell::new(0) }
+    }
+
+    /// Creates a topic. Topics are never deleted, because the clean-up would run during a later measurement.
+    pub async fn new_topic(&self) -> Result<String, BenchError> {
+        let topic = format!("load-{}", self.next_topic.replace(self.next_topic.get() + 1));
+        self.broker.create_topic(&topic).await?;
+        Ok(topic)
+    }
+
+    /// Produces and consumes until the rate stops rising or `max_duration` has passed.
+    pub async fn warm_up(&self, max_duration: Duration) -> Result<(), BenchError> {
+        let (started, mut warm_up) = (Instant::now(), WarmUp::default());
+        loop {
+            let mut rates = Vec::new();
+            for mode in WARM_UP_MODES {
+                let (produced, consumed) = self.round_trip(mode, None, WARM_UP_SAMPLE_DURATION).await?;
+                rates.extend([produced.rate, consumed.events]);
+            }
+            // Use the geometric mean, because the single-event rates would vanish in a sum.
+            let rate = rates.iter().product::<f64>().powf(1.0 / rates.len() as f64);
+            eprintln!(
+                "  {} after {:.0} s: {rate:.0} events a second",
+                self.name,
+                started.elapsed().as_secs_f64()
+            );
+            if warm_up.is_over(rate) || started.elapsed() >= max_duration {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Produces with librdkafka, at a fixed rate or at full speed, and then consumes each event once.
+    ///
+    /// # Errors
+    /// Fails if an event is rejected, lost or duplicated.
+    pub async fn round_trip(
+        &self,
+        mode: Mode,
+        target_rate: Option<u64>,
+        measured: Duration,
+    ) -> Result<(Outcome, Throughput), BenchError> {
+        let topic = self.new_topic().await?;
+        let timings = Timings { warm_up: LOAD_WARM_UP, measured, ..Timings::QUICK };
+        // The batch mode of `load` is unused here, because the publisher is created with `mode`.
+        let load = PublishLoad { target_rate, ..PublishLoad::max_rate(BatchMode::Batched, None) };
+        let tracker = Arc::new(AckTracker::new(timings, None));
+        let publisher = self.broker.publisher(&topic, Tuning::Throughput, mode, Arc::clone(&tracker)).await?;
+        let (published, usage) =
+            self.with_usage(load::publish(Sender::Kafka(publisher), load, timings, tracker)).await?;
+        self.verify_and_sync(&topic, published.total).await?;
+        let consumed = self.consume(&topic, published.total).await?;
+        Ok((build_outcome(&timings, Topology::SingleNode, load, &published, None, usage), consumed))
+    }
+
+    /// Measures the consume rate from the first event to the last, which excludes the client's start-up timers.
+    async fn consume(&self, topic: &str, events: u64) -> Result<Throughput, BenchError> {
+        let ((_start, clock), (_publish, total)) =
+            (watch::channel(Some(Clock::start())), watch::channel(Some(events)));
+        // The latency tuning keeps the client's default fetch size.
+        let reader = Reader::Kafka(self.broker.reader(topic, Tuning::Latency)?);
+        let (read, usage) = self.with_usage(read::read(reader, Duration::MAX, clock, total)).await?;
+        Ok(Throughput::new(events as f64 / read.last.saturating_sub(read.first).as_secs_f64(), events, &usage))
+    }
+
+    /// Runs `work` and also returns the server's resource usage during it.
+    pub async fn with_usage<T>(
+        &self,
+        work: impl Future<Output = Result<T, BenchError>>,
+    ) -> Result<(T, Usage), BenchError> {
+        let before = CpuSnapshot::take(&self.nodes)?;
+        let result = work.await?;
+        Ok((result, before.usage(&self.nodes)?))
+    }
+
+    /// Checks that the topic has exactly `events` events. Then flushes the page cache, so that Kafka's dirty pages do
+    /// not compete with Meridian's syncs.
+    ///
+    /// # Errors
+    /// Fails if the event count differs.
+    pub async fn verify_and_sync(&self, topic: &str, events: u64) -> Result<(), BenchError> {
+        let stored = self.broker.stored_count(topic).await?;
+        if stored != events {
+            return Err(BenchError::other(format!(
+                "topic {topic}: {events} acknowledged, and {} holds {stored}",
+                self.name
+            )));
+        }
+        let dir = File::open(self.dir).map_err(io("open the servers' folder"))?;
+        let synced = spawn_blocking(move || rustix::fs::syncfs(dir)).await?;
+        synced.map_err(|error| io("write out the page cache")(error.into()))
+    }
+}

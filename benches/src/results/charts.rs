@@ -1,0 +1,289 @@
+//! Draws SVG charts of the recorded results.
+
+use plotters::coord::ranged1d::ValueFormatter;
+use plotters::prelude::*;
+
+use super::evaluation::{median, valid_outcomes, metric_value};
+use super::format_number;
+use crate::error::BenchError;
+use crate::latency::Quantiles;
+use crate::plan::{Flush, Metric, Row, Security, Sync, System, Tuning, Workload};
+use crate::record::Record;
+
+const WIDTH: u32 = 900;
+const BAR_HEIGHT: u32 = 26;
+const MARGIN: u32 = 20;
+const LABEL_WIDTH: u32 = 330;
+/// Meridian's colour.
+const BLUE: RGBColor = RGBColor(31, 119, 180);
+const SHADES: [RGBColor; 5] = [
+    RGBColor(31, 119, 180),
+    RGBColor(106, 174, 214),
+    RGBColor(8, 48, 107),
+    RGBColor(0, 150, 136),
+    RGBColor(127, 127, 127),
+];
+
+/// Returns a case's colour. Each system has a fixed one, except in rows that compare only Meridian cases.
+fn colour(row: &Row, index: usize) -> RGBColor {
+    let is_meridian_only = row.cases.iter().all(|case| matches!(case.system, System::Meridian(_)));
+    match row.cases[index].system {
+        System::Meridian(_) if is_meridian_only => SHADES[index % SHADES.len()],
+        System::Meridian(Security::Off) => BLUE,
+        System::Meridian(Security::On) => SHADES[1],
+        System::JetStream(Sync::Lazy) => RGBColor(214, 39, 40),
+        System::JetStream(Sync::Always) => RGBColor(150, 20, 60),
+        System::Kafka(Flush::Default, Tuning::Throughput) => RGBColor(44, 160, 44),
+        System::Kafka(Flush::Default, Tuning::Latency) => RGBColor(140, 190, 60),
+        System::Kafka(Flush::EachMessage, _) => RGBColor(20, 90, 40),
+    }
+}
+
+/// A rendered SVG chart.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Chart {
+    /// File name, without the directory.
+    pub name: String,
+    pub title: String,
+    pub svg: String,
+}
+
+/// Draws every chart for which there are results.
+///
+/// # Errors
+/// Fails if drawing fails.
+pub fn draw(rows: &[Row], records: &[Record]) -> Result<Vec<Chart>, BenchError> {
+    let is_growth = |row: &&Row| row.name.starts_with("growth-");
+    let is_max_rate = |row: &&Row| {
+        row.cases.iter().any(|case| matches!(case.workload, Workload::Publish(load) if load.target_rate.is_none()))
+    };
+    let mut charts = Vec::new();
+    let throughput: Vec<&Row> = rows.iter().filter(is_max_rate).collect();
+    charts.extend(bar_chart(
+        "throughput",
+        "Events a second, median of turns",
+        &throughput,
+        Metric::Rate,
+        records,
+    )?);
+    let growth: Vec<&Row> = rows.iter().filter(is_growth).collect();
+    charts.extend(bar_chart(
+        "growth",
+        "Ack p99 in ms as things grow, median of turns",
+        &growth,
+        Metric::AckP99,
+        records,
+    )?);
+    for row in rows.iter().filter(|row| row.name.contains("lag-") || row.name.ends_with("-lag")) {
+        charts.extend(latency_chart(row, records)?);
+    }
+    Ok(charts)
+}
+
+/// Draws one bar per case, grouped by row. Returns `None` if nothing was measured.
+fn bar_chart(
+    name: &str,
+    title: &str,
+    rows: &[&Row],
+    metric: Metric,
+    records: &[Record],
+) -> Result<Option<Chart>, BenchError> {
+    let mut bars = Vec::new();
+    for row in rows {
+        // Raw disk cases have no event rate.
+        let cases = row.cases.iter().enumerate().filter(|(_, case)| matches!(case.workload, Workload::Publish(_)));
+        for (index, case) in cases {
+            let values =
+                valid_outcomes(row.name, &case.name, records).filter_map(|(_, outcome)| metric_value(metric, outcome));
+            if let Some(median_value) = median(values.collect()) {
+                bars.push((format!("{}: {}", row.name, case.name), median_value, colour(row, index)));
+            }
+        }
+    }
+    let max = bars.iter().map(|(_, value, _)| *value).fold(0.0, f64::max);
+    if max <= 0.0 {
+        return Ok(None);
+    }
+    let height = BAR_HEIGHT * bars.len() as u32 + 3 * MARGIN;
+    let svg = render_svg((WIDTH, height), |area| {
+        area.draw(&Text::new(title.to_owned(), (MARGIN as i32, MARGIN as i32 / 2), ("sans-serif", 17)))?;
+        let width = f64::from(WIDTH - LABEL_WIDTH - 6 * MARGIN);
+        for (index, (label, value, colour)) in bars.iter().enumerate() {
+            let top = (2 * MARGIN + BAR_HEIGHT * index as u32) as i32;
+            let left = LABEL_WIDTH as i32;
+            let right = left + ((value / max) * width).round().max(1.0) as i32;
+            area.draw(&Text::new(label.clone(), (MARGIN as i32, top + 4), ("sans-serif", 14)))?;
+            area.draw(&Rectangle::new([(left, top), (right, top + BAR_HEIGHT as i32 - 6)], colour.filled()))?;
+            area.draw(&Text::new(format_number(*value), (right + 6, top + 4), ("sans-serif", 14)))?;
+        }
+        Ok(())
+    })?;
+    Ok(Some(Chart { name: format!("{name}.svg"), title: title.to_owned(), svg }))
+}
+
+/// Draws ack latency and cross-region lag by percentile.
+fn latency_chart(row: &Row, records: &[Record]) -> Result<Option<Chart>, BenchError> {
+    let mut lines = Vec::new();
+    for (index, case) in row.cases.iter().enumerate() {
+        let outcomes: Vec<_> = valid_outcomes(row.name, &case.name, records).map(|(_, outcome)| outcome).collect();
+        for (kind, is_lag) in [("ack", false), ("lag", true)] {
+            let latencies = outcomes
+                .iter()
+                .filter_map(|outcome| if is_lag { outcome.lag.as_ref() } else { outcome.ack.as_ref() });
+            let points = median_curve(&latencies.collect::<Vec<_>>());
+            if !points.is_empty() {
+                lines.push((format!("{} {kind}", case.name), points, colour(row, index), is_lag));
+            }
+        }
+    }
+    let all = || lines.iter().flat_map(|(_, points, ..)| points).map(|(_, ms)| *ms);
+    let max = all().fold(0.0, f64::max);
+    if max <= 0.0 {
+        return Ok(None);
+    }
+    let min = all().fold(max, f64::min).max(0.01);
+    let title = format!("{}: latency in ms by percentile (thick: lag; thin: ack)", row.name);
+    let svg = render_svg((WIDTH, 480), |area| {
+        let mut chart = ChartBuilder::on(&area)
+            .caption(&title, ("sans-serif", 17))
+            .margin(MARGIN)
+            .x_label_area_size(30)
+            .y_label_area_size(60)
+            .build_cartesian_2d(NinesAxis(0.0..4.0), (min..max * 1.2).log_scale())?;
+        let label = |ms: &f64| format_number(*ms);
+        chart
+            .configure_mesh()
+            .x_labels(5)
+            .y_label_formatter(&label)
+            .x_desc("percentile")
+            .y_desc("ms")
+            .draw()?;
+        for (name, points, colour, is_lag) in &lines {
+            let colour = *colour;
+            let style = colour.stroke_width(if *is_lag { 3 } else { 1 });
+            chart
+                .draw_series(LineSeries::new(points.iter().copied(), style))?
+                .label(name.clone())
+                .legend(move |(x, y)| PathElement::new([(x, y), (x + 16, y)], style));
+        }
+        chart
+            .configure_series_labels()
+            .position(SeriesLabelPosition::UpperLeft)
+            .border_style(BLACK)
+            .background_style(WHITE.mix(0.8))
+            .draw()?;
+        Ok(())
+    })?;
+    Ok(Some(Chart { name: format!("{}.svg", row.name), title, svg }))
+}
+
+/// Returns the median over turns at each percentile, with x in nines: 90 % is 1 and 99 % is 2.
+fn median_curve(latencies: &[&Quantiles]) -> Vec<(f64, f64)> {
+    let Some(first) = latencies.first() else { return Vec::new() };
+    let point_at = |index: usize, percentile: f64| {
+        let values =
+            latencies.iter().filter_map(|turn| turn.curve.get(index)).map(|(_, micros)| *micros as f64 / 1000.0);
+        Some((nines(percentile), median(values.collect())?.max(0.001)))
+    };
+    let below_max = first.curve.iter().enumerate().filter(|(_, (percentile, _))| *percentile < 100.0);
+    below_max.filter_map(|(index, (percentile, _))| point_at(index, *percentile)).collect()
+}
+
+fn nines(percentile: f64) -> f64 {
+    -(1.0 - percentile / 100.0).log10()
+}
+
+/// A percentile axis that is linear in the number of nines.
+struct NinesAxis(std::ops::Range<f64>);
+
+impl Ranged for NinesAxis {
+    type FormatOption = plotters::coord::ranged1d::NoDefaultFormatting;
+    type ValueType = f64;
+
+    fn map(&self, value: &f64, limit: (i32, i32)) -> i32 {
+        let fraction = (value - self.0.start) / (self.0.end - self.0.start);
+        limit.0 + (fraction * f64::from(limit.1 - limit.0)).round() as i32
+    }
+
+    fn key_points<Hint: plotters::coord::ranged1d::KeyPointHint>(&self, _: Hint) -> Vec<f64> {
+        vec![nines(0.0), nines(50.0), nines(90.0), nines(99.0), nines(99.9), nines(99.99)]
+    }
+
+    fn range(&self) -> std::ops::Range<f64> {
+        self.0.clone()
+    }
+}
+
+impl ValueFormatter<f64> for NinesAxis {
+    fn format_ext(&self, value: &f64) -> String {
+        let percentile = 100.0 * (1.0 - 10_f64.powf(-value));
+        let text = format!("{percentile:.2}");
+        format!("{} %", text.trim_end_matches('0').trim_end_matches('.'))
+    }
+}
+
+type Area<'a> = DrawingArea<SVGBackend<'a>, plotters::coord::Shift>;
+
+fn render_svg(
+    size: (u32, u32),
+    draw: impl FnOnce(Area<'_>) -> Result<(), Box<dyn std::error::Error>>,
+) -> Result<String, BenchError> {
+    let mut text = String::new();
+    {
+        let area = SVGBackend::with_string(&mut text, size).into_drawing_area();
+        let to_error = |error| BenchError::other(format!("a picture cannot be drawn: {error}"));
+        area.fill(&WHITE)
+            .map_err(|error| BenchError::other(format!("a picture cannot be drawn: {error}")))?;
+        draw(area).map_err(to_error)?;
+    }
+    Ok(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::plan::{Case, Topology, PublishLoad, BatchMode};
+    use crate::record::Outcome;
+
+    #[test]
+    fn draws_only_measured_cases() {
+        let load = PublishLoad::max_rate(BatchMode::Batched, None);
+        let case = |name: &str| {
+            let (system, topology) = (System::Meridian(Security::Off), Topology::SingleNode);
+            Case { name: name.to_owned(), system, topology, workload: Workload::Publish(load) }
+        };
+        let row = |name| Row {
+            name,
+            title: "",
+            cases: vec![case("one"), case("two")],
+            targets: vec![],
+            quick: true,
+        };
+        let latencies = Quantiles {
+            p50: 500,
+            p99: 900,
+            max: 900,
+            curve: vec![(0.0, 100), (50.0, 500), (99.0, 900), (100.0, 900)],
+        };
+        let outcome = Outcome { rate: 1234.0, events: 1, ack: Some(latencies), ..Outcome::default() };
+        let record = |row: &str| Record {
+            commit: "c".to_owned(),
+            when: "now".to_owned(),
+            row: row.to_owned(),
+            case: "one".to_owned(),
+            turn: 1,
+            counted: 1.0,
+            result: Ok(outcome.clone()),
+        };
+        let rows = [row("lag-1"), row("growth-1"), row("other")];
+        let charts = draw(&rows, &[record("lag-1"), record("growth-1")]).unwrap();
+        let names: Vec<_> = charts.iter().map(|chart| chart.name.as_str()).collect();
+        assert_eq!(names, ["throughput.svg", "growth.svg", "lag-1.svg"]);
+        assert!(charts[0].svg.contains("1,234") && charts[0].svg.contains("growth-1: one"));
+        assert!(!charts[0].svg.contains("two"), "what was not measured has no bar");
+        assert!(charts[2].svg.contains("99.9 %") && charts[2].svg.contains("one ack"));
+        assert_eq!(draw(&rows, &[]).unwrap(), []);
+        // The 100th percentile is omitted, because it is at infinity on the nines axis.
+        assert_eq!(median_curve(&[&outcome.ack.clone().unwrap()]).len(), 3);
+    }
+}

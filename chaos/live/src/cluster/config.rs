@@ -1,0 +1,82 @@
+//! Generates each node's `node.toml`. It follows the documented format instead of using Meridian's own config types.
+
+use std::net::{SocketAddr, SocketAddrV4};
+
+use toml::{Table, Value};
+
+use crate::net::NetHost;
+use crate::error::{Context as _, ChaosError};
+use crate::cluster::ClusterSpec;
+
+const CLIENT_PORT: u16 = 7401;
+const PEER_PORT: u16 = 7501;
+const ADMIN_PORT: u16 = 7601;
+
+fn address(location: (u8, u8), port: u16) -> SocketAddr {
+    SocketAddrV4::new(NetHost::node_address(location.0, location.1), port).into()
+}
+
+pub fn client_url(location: (u8, u8)) -> String {
+    format!("http://{}", address(location, CLIENT_PORT))
+}
+
+pub fn admin_address(location: (u8, u8)) -> SocketAddr {
+    address(location, ADMIN_PORT)
+}
+
+fn table<const N: usize>(rows: [(&str, Value); N]) -> Table {
+    rows.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
+}
+
+/// Returns the config of every node, in the order of [`ClusterSpec::locations`].
+pub fn node_configs(plan: &ClusterSpec) -> Result<Vec<String>, ChaosError> {
+    let name = |region: u8| plan.regions[usize::from(region) - 1].clone();
+    let peer_url = |location| format!("http://{}", address(location, PEER_PORT));
+    let region_rows = (1u8..)
+        .zip(&plan.regions)
+        .map(|(id, name)| Value::Table(table([("id", i64::from(id).into()), ("name", name.clone().into())])));
+    let founders = plan.founders_per_region().into_iter().map(usize::from).sum();
+    let node_rows = plan.locations().into_iter().zip(1i64..).take(founders).map(|(location, id)| {
+        Value::Table(table([
+            ("id", id.into()),
+            ("region", name(location.0).into()),
+            ("peer", peer_url(location).into()),
+            ("client", client_url(location).into()),
+        ]))
+    });
+    let cluster = table([
+        ("uuid", uuid::Uuid::new_v4().to_string().into()),
+        ("regions", region_rows.collect::<Vec<_>>().into()),
+        ("nodes", node_rows.collect::<Vec<_>>().into()),
+    ]);
+    let configs = plan.locations().into_iter().zip(1i64..).enumerate().map(|(index, (location, id))| {
+        let listen = |port| Value::from(address(location, port).to_string());
+        let mut node = table([("id", id.into()), ("region", name(location.0).into()), ("data", "data".into())]);
+        if index >= founders {
+            node.insert("advertise_peer".to_owned(), peer_url(location).into());
+            node.insert("advertise_client".to_owned(), client_url(location).into());
+        }
+        // Use small files, so that a volume spans many of them.
+        let mut storage =
+            table([("file_bytes", "16MiB".into()), ("max_round_bytes", "1MiB".into()), ("stock", 1.into())]);
+        storage.extend(plan.storage.iter().map(|(key, value)| ((*key).to_owned(), Value::from(*value))));
+        let config = table([
+            ("node", node.into()),
+            ("cluster", cluster.clone().into()),
+            (
+                "listen",
+                table([
+                    ("client", listen(CLIENT_PORT)),
+                    ("peer", listen(PEER_PORT)),
+                    ("admin", listen(ADMIN_PORT)),
+                    // This is safe because the namespaces have no route to the outside.
+                    ("insecure_non_loopback", true.into()),
+                ])
+                .into(),
+            ),
+            ("storage", storage.into()),
+        ]);
+        toml::to_string(&config).context("a node.toml")
+    });
+    configs.collect()
+}

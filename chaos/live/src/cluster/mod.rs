@@ -1,0 +1,391 @@
+//! Runs a multi-region cluster in which each node is a process with its own network namespace and disk.
+
+mod clients;
+mod config;
+mod node;
+mod spec;
+mod shards;
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use tempfile::TempDir;
+
+use crate::host_lock::HostLock;
+use crate::binary;
+use crate::disk::{PowerFs, SmallDisk};
+use crate::net::{BlockMode, Firewall, Namespaces, NetHost, in_namespace};
+use crate::error::{Context as _, ChaosError};
+use crate::wan::{LinkProfile, Relay};
+
+pub use clients::{ClientRuntime, client_runtime};
+pub(crate) use clients::{client, single_node_client};
+pub use node::{Disk, Node};
+pub use spec::{DiskKind, ClusterSpec};
+pub use shards::Leadership;
+
+/// Time allowed for a node to become ready.
+const READY_TIMEOUT: Duration = Duration::from_secs(90);
+/// Prefix of cluster directories, used to find leftovers.
+const DIR_PREFIX: &str = "mlive-world-";
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The result of a CLI command.
+#[derive(Clone, Debug)]
+pub struct CommandOutput {
+    /// Whether the command exited successfully.
+    pub success: bool,
+    /// Stdout followed by stderr.
+    pub text: String,
+}
+
+/// A running cluster. Dropping it removes the processes, relay, mounts and namespaces, in that order. Logs are kept
+/// after a panic.
+#[derive(Debug)]
+pub struct LiveCluster {
+    nodes: Vec<Node>,
+    /// Runtime for client tasks.
+    pub clients: ClientRuntime,
+    /// The simulated WAN between the regions.
+    pub relay: Relay,
+    /// Blocks traffic between any two hosts.
+    pub firewall: Firewall,
+    regions: Vec<String>,
+    /// Indexes of the spare and retired nodes.
+    inactive: BTreeSet<usize>,
+    dir: TempDir,
+    binary: PathBuf,
+    _namespaces: Namespaces,
+    _lock: HostLock,
+}
+
+impl LiveCluster {
+    /// Starts a cluster and waits until all nodes are ready.
+    ///
+    /// # Errors
+    /// Returns [`ChaosError::Skip`] if the host lacks a prerequisite. Also fails if a node does not start.
+    pub fn start(plan: &ClusterSpec) -> Result<Self, ChaosError> {
+        let lock = HostLock::acquire()?;
+        let namespaces = Namespaces::create(&lock, &plan.total_per_region())?;
+        let relay = Relay::start(&namespaces, plan.seed, |_, _| LinkProfile::with_delay(plan.wan_delay))?;
+        let dir = tempfile::Builder::new().prefix(DIR_PREFIX).tempdir().context("a folder")?;
+        let binary = binary::pin_binary(dir.path())?;
+        let configs = config::node_configs(plan)?;
+        let mut nodes = Vec::new();
+        for ((region, number), node_config) in plan.locations().into_iter().zip(configs) {
+            let name = format!("{}-{number}", plan.regions[usize::from(region) - 1]);
+            nodes.push(Node::create(name, (region, number), dir.path(), &node_config, plan)?);
+        }
+        let clients = ClientRuntime::new()?;
+        let regions = plan.regions.clone();
+        let firewall = Firewall::default();
+        let founders: usize = plan.founders_per_region().into_iter().map(usize::from).sum();
+        let inactive = (founders..nodes.len()).collect();
+        let mut cluster = Self {
+            nodes,
+            clients,
+            relay,
+            firewall,
+            regions,
+            inactive,
+            dir,
+            binary,
+            _namespaces: namespaces,
+            _lock: lock,
+        };
+        for index in 0..founders {
+            cluster.nodes[index].format(&cluster.binary)?;
+            cluster.launch(index)?;
+        }
+        cluster.wait_all_ready()?;
+        Ok(cluster)
+    }
+
+    /// Removes the directories of interrupted runs. Those kept for their logs contain no data and are left in place.
+    ///
+    /// # Errors
+    /// Fails if the temporary directory cannot be read.
+    pub(crate) fn remove_leftovers() -> Result<(), ChaosError> {
+        for entry in
+            std::fs::read_dir(std::env::temp_dir()).context("the folder for temporary files")?.flatten()
+        {
+            let is_ours = entry.file_name().to_string_lossy().starts_with(DIR_PREFIX);
+            let has_data = || {
+                let nodes = std::fs::read_dir(entry.path()).into_iter().flatten().flatten();
+                nodes.into_iter().any(|node| node.path().join("data").exists())
+            };
+            if is_ours && has_data() {
+                // An exiting node may still be writing here, in which case the next run removes the directory.
+                let _ = std::fs::remove_dir_all(entry.path());
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the region names.
+    pub fn regions(&self) -> &[String] {
+        &self.regions
+    }
+
+    /// Returns the number of nodes in all regions, including inactive ones.
+    pub fn node_count(&self) -> usize {
+        self.nodes.len()
+    }
+
+    /// Returns a node by index. Founders come first, region by region.
+    pub fn node(&self, index: usize) -> &Node {
+        &self.nodes[index]
+    }
+
+    pub fn node_mut(&mut self, index: usize) -> &mut Node {
+        &mut self.nodes[index]
+    }
+
+    /// Returns the index of the region's first node.
+    ///
+    /// # Errors
+    /// Fails if the region does not exist.
+    pub fn first_node_of(&self, region: &str) -> Result<usize, ChaosError> {
+        let number = self.regions.iter().position(|name| name == region);
+        let number = number.ok_or_else(|| ChaosError::tool(format!("there is no region {region}")))?;
+        let index = self.nodes.iter().position(|node| usize::from(node.location().0) == number + 1);
+        index.ok_or_else(|| ChaosError::tool(format!("region {region} has no node")))
+    }
+
+    /// Returns the client URLs of the region's active nodes.
+    pub fn endpoints(&self, region: u8) -> Vec<String> {
+        self.nodes_of(region).into_iter().map(|index| self.endpoint(index)).collect()
+    }
+
+    /// Returns the indexes of all active nodes: founders that are not retired, and activated spares.
+    pub fn active_nodes(&self) -> Vec<usize> {
+        (0..self.nodes.len()).filter(|index| !self.inactive.contains(index)).collect()
+    }
+
+    /// Kills a node and retires it permanently, so that its data no longer counts as a replica.
+    ///
+    /// # Errors
+    /// Fails if the process does not exit.
+    pub fn retire(&mut self, index: usize) -> Result<(), ChaosError> {
+        self.inactive.insert(index);
+        self.kill(&[index])
+    }
+
+    /// Marks a spare as active.
+    pub fn activate(&mut self, index: usize) {
+        self.inactive.remove(&index);
+    }
+
+    /// Returns the indexes of the region's active nodes.
+    pub fn nodes_of(&self, region: u8) -> Vec<usize> {
+        self.active_nodes().into_iter().filter(|index| self.nodes[*index].location().0 == region).collect()
+    }
+
+    /// Returns the indexes of the region's spare and retired nodes.
+    pub fn inactive_nodes_of(&self, region: u8) -> Vec<usize> {
+        self.inactive.iter().copied().filter(|index| self.nodes[*index].location().0 == region).collect()
+    }
+
+    /// Returns the node's client URL.
+    pub fn endpoint(&self, index: usize) -> String {
+        config::client_url(self.nodes[index].location())
+    }
+
+    /// Drops the packets that node `from` sends to node `to`.
+    ///
+    /// # Errors
+    /// Returns [`ChaosError::Skip`] without `nft`.
+    pub fn block_traffic(&mut self, from: usize, to: usize) -> Result<(), ChaosError> {
+        let (region, node) = self.nodes[to].location();
+        let from = self.address(from);
+        self.firewall.block(from, NetHost::Node(region, node), BlockMode::Drop)
+    }
+
+    /// Partitions a node from all other nodes in both directions. Clients can still reach it.
+    ///
+    /// # Errors
+    /// See [`LiveCluster::block_traffic`].
+    pub fn isolate_from_nodes(&mut self, index: usize) -> Result<(), ChaosError> {
+        for other in (0..self.nodes.len()).filter(|other| *other != index) {
+            self.block_traffic(other, index)?;
+            self.block_traffic(index, other)?;
+        }
+        Ok(())
+    }
+
+    /// Partitions a node from all other nodes and from clients.
+    ///
+    /// # Errors
+    /// See [`LiveCluster::block_traffic`].
+    pub fn isolate(&mut self, index: usize) -> Result<(), ChaosError> {
+        self.isolate_from_nodes(index)?;
+        let (region, node) = self.nodes[index].location();
+        self.firewall.block(NetHost::Clients.address(region), NetHost::Node(region, node), BlockMode::Drop)?;
+        let from = self.address(index);
+        self.firewall.block(from, NetHost::Clients, BlockMode::Drop)
+    }
+
+    /// Starts a node without waiting for it to be ready.
+    ///
+    /// # Errors
+    /// Fails if it is already running or cannot be spawned.
+    pub fn launch(&mut self, index: usize) -> Result<(), ChaosError> {
+        let binary = self.binary.clone();
+        self.nodes[index].launch(&binary)
+    }
+
+    /// Runs `meridian format` for a node.
+    ///
+    /// # Errors
+    /// Fails if the command fails.
+    pub fn format(&mut self, index: usize) -> Result<(), ChaosError> {
+        let binary = self.binary.clone();
+        self.nodes[index].format(&binary)
+    }
+
+    /// Runs a `meridian` command in the clients' namespace.
+    ///
+    /// # Errors
+    /// Fails only if the command cannot be spawned. Its exit status is in [`CommandOutput`].
+    pub fn run_cli(&self, arguments: &[&str]) -> Result<CommandOutput, ChaosError> {
+        in_namespace(NetHost::Clients, || {
+            let output = Command::new(&self.binary).args(arguments).stdin(Stdio::null()).output();
+            let output = output.context("an operator's command")?;
+            let text = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+            Ok(CommandOutput { success: output.status.success(), text: text.concat() })
+        })
+    }
+
+    /// Sends SIGKILL to all given nodes, then waits until they have exited.
+    ///
+    /// # Errors
+    /// Fails if a process does not exit.
+    pub fn kill(&mut self, indices: &[usize]) -> Result<(), ChaosError> {
+        for index in indices {
+            self.nodes[*index].signal(rustix::process::Signal::KILL);
+        }
+        for index in indices {
+            self.nodes[*index].wait_exit(Duration::from_secs(30))?;
+        }
+        Ok(())
+    }
+
+    /// Waits until every active, running node is ready.
+    ///
+    /// # Errors
+    /// Fails if a node exits or the wait times out.
+    pub fn wait_all_ready(&mut self) -> Result<(), ChaosError> {
+        for index in self.active_nodes() {
+            if self.nodes[index].is_running() {
+                self.wait_ready(index)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until a node is ready.
+    ///
+    /// # Errors
+    /// Fails if it exits or the wait times out.
+    pub fn wait_ready(&mut self, index: usize) -> Result<(), ChaosError> {
+        let deadline = Instant::now() + READY_TIMEOUT;
+        loop {
+            if matches!(self.admin_get(index, "/readyz"), Ok((200, _))) {
+                return Ok(());
+            }
+            let node = &mut self.nodes[index];
+            if !node.is_running() {
+                return Err(ChaosError::violation(format!(
+                    "{} ended before it was ready:\n{}",
+                    node.name,
+                    node.log_tail()
+                )));
+            }
+            if Instant::now() > deadline {
+                return Err(ChaosError::violation(format!(
+                    "{} is not ready in time:\n{}",
+                    node.name,
+                    node.log_tail()
+                )));
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    /// Sends a GET request to a node's admin listener and returns the status and body.
+    ///
+    /// # Errors
+    /// Fails if the node is unreachable.
+    pub fn admin_get(&self, index: usize, path: &str) -> Result<(u16, String), ChaosError> {
+        clients::http_get(config::admin_address(self.nodes[index].location()), path)
+    }
+
+    /// Sums the series of a metric whose line contains `labels`. Returns `None` if the node is unreachable or has no
+    /// such series.
+    pub fn metric(&self, index: usize, name: &str, labels: &str) -> Option<f64> {
+        let (_, text) = self.admin_get(index, "/metrics").ok()?;
+        let lines = text.lines().filter(|line| line.starts_with(name) && line.contains(labels));
+        let values: Vec<f64> = lines.filter_map(|line| line.rsplit(' ').next()?.parse().ok()).collect();
+        (!values.is_empty()).then(|| values.iter().sum())
+    }
+
+    /// Returns the path of `name` in the cluster's directory.
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    pub fn dir(&self) -> &Path {
+        self.dir.path()
+    }
+
+    /// Kills all nodes and deletes their data, but keeps configs, logs and histories when the cluster is dropped.
+    pub fn keep_logs(&mut self) {
+        for node in &mut self.nodes {
+            node.signal(rustix::process::Signal::KILL);
+            let _ = node.wait_exit(Duration::from_secs(30));
+            node.delete_data();
+        }
+        self.dir.disable_cleanup(true);
+    }
+
+    /// Returns the node's IP address.
+    pub fn address(&self, index: usize) -> std::net::Ipv4Addr {
+        let (region, node) = self.nodes[index].location();
+        NetHost::node_address(region, node)
+    }
+}
+
+impl Drop for LiveCluster {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.keep_logs();
+            crate::print_line(&format!("--- configurations and logs are in {}", self.dir().display()));
+        }
+    }
+}
+
+impl Node {
+    /// Returns the node's power-loss file system.
+    ///
+    /// # Errors
+    /// Fails if the node has another kind of disk.
+    pub fn power_fs(&self) -> Result<&PowerFs, ChaosError> {
+        match self.disk() {
+            Some(Disk::Power(power)) => Ok(power),
+            _ => Err(ChaosError::tool(format!("{} is not on a disk that loses power", self.name))),
+        }
+    }
+
+    /// Returns the node's small disk.
+    ///
+    /// # Errors
+    /// Fails if the node has another kind of disk.
+    pub fn small_disk(&self) -> Result<&SmallDisk, ChaosError> {
+        match self.disk() {
+            Some(Disk::Small(small)) => Ok(small),
+            _ => Err(ChaosError::tool(format!("{} is not on a small disk", self.name))),
+        }
+    }
+}

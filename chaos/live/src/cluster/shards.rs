@@ -1,0 +1,174 @@
+//! Queries each node of a region for its view of shard leadership.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use meridian_sdk::v1::cluster_service_client::ClusterServiceClient;
+use meridian_sdk::v1::shard::Role;
+use meridian_sdk::v1::{ListShardsRequest, Shard};
+use tonic::transport::Endpoint;
+
+use crate::error::{Context as _, ChaosError};
+use crate::cluster::LiveCluster;
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Message that a node logs when it becomes the placement driver.
+const DRIVER_LOG: &str = "is now the region's placement driver";
+
+/// The state of a region's home shards, as reported by each node.
+#[derive(Clone, Debug, Default)]
+pub struct Leadership {
+    /// The shards that each node reports, by node index. Unreachable nodes are absent.
+    pub reports: BTreeMap<usize, Vec<Shard>>,
+}
+
+impl Leadership {
+    /// Returns, for each shard, the latest epoch with a self-reported leader and that leader's index.
+    pub fn leaders(&self) -> BTreeMap<u32, (u32, usize)> {
+        let mut leaders: BTreeMap<u32, (u32, usize)> = BTreeMap::new();
+        for (index, shards) in &self.reports {
+            for shard in shards.iter().filter(|shard| shard.role() == Role::Leader) {
+                let latest = leaders.entry(shard.number).or_default();
+                *latest = (*latest).max((shard.epoch, *index));
+            }
+        }
+        leaders
+    }
+
+    /// Returns the latest epoch that any node reports for each shard.
+    pub fn epochs(&self) -> BTreeMap<u32, u32> {
+        let mut epochs = BTreeMap::new();
+        for shard in self.reports.values().flatten() {
+            let latest: &mut u32 = epochs.entry(shard.number).or_default();
+            *latest = shard.epoch.max(*latest);
+        }
+        epochs
+    }
+
+    /// Returns the node that leads the most shards.
+    pub fn top_leader(&self) -> Option<usize> {
+        let mut counts: BTreeMap<usize, usize> = BTreeMap::new();
+        for (_, index) in self.leaders().into_values() {
+            *counts.entry(index).or_default() += 1;
+        }
+        counts.into_iter().max_by_key(|(_, count)| *count).map(|(index, _)| index)
+    }
+
+    /// Returns the shards that the node claims to lead, with their epochs.
+    pub fn led_by(&self, index: usize) -> BTreeMap<u32, u32> {
+        let shards = self.reports.get(&index).into_iter().flatten();
+        let led = shards.filter(|shard| shard.role() == Role::Leader);
+        led.map(|shard| (shard.number, shard.epoch)).collect()
+    }
+
+    /// Returns why the region is unhealthy, or `None` if each shard has one leader that all other members know and
+    /// follow.
+    fn health_problem(&self, nodes: &[usize]) -> Option<String> {
+        if let Some(unreachable) = nodes.iter().find(|index| !self.reports.contains_key(index)) {
+            return Some(format!("node {} does not answer", unreachable + 1));
+        }
+        let leaders = self.leaders();
+        for (index, shards) in &self.reports {
+            if shards.is_empty() {
+                return Some(format!("node {} knows no shards", index + 1));
+            }
+            for shard in shards {
+                let Some((epoch, leader)) = leaders.get(&shard.number) else {
+                    return Some(format!("shard {} is led by nobody", shard.number));
+                };
+                let node = index + 1;
+                let is_member = shard.members.iter().any(|member| *member as usize == node);
+                let expected_role = match (index == leader, is_member) {
+                    (true, _) => Role::Leader,
+                    (_, true) => Role::Follower,
+                    _ => shard.role(),
+                };
+                let knows_leader = shard.epoch == *epoch && shard.leader.is_some_and(|id| id as usize == leader + 1);
+                if !knows_leader || shard.role() != expected_role || shard.damaged || shard.changing {
+                    return Some(format!(
+                        "node {node} says of shard {}: {:?} in epoch {} under {:?}, changing: {}, damaged: {}; node {} \
+                         leads in {epoch}",
+                        shard.number,
+                        shard.role(),
+                        shard.epoch,
+                        shard.leader,
+                        shard.changing,
+                        shard.damaged,
+                        leader + 1
+                    ));
+                }
+            }
+        }
+        None
+    }
+}
+
+impl LiveCluster {
+    /// Queries all nodes of a region concurrently for its home shards.
+    ///
+    /// # Errors
+    /// Fails if the cluster has shut down.
+    pub fn leadership(&self, region: u8) -> Result<Leadership, ChaosError> {
+        let nodes: Vec<(usize, String)> =
+            self.nodes_of(region).into_iter().map(|index| (index, self.endpoint(index))).collect();
+        let reports = self.clients.run(async move {
+            let mut requests = tokio::task::JoinSet::new();
+            for (index, endpoint) in nodes {
+                requests.spawn(async move { Some((index, list_shards(endpoint).await?)) });
+            }
+            requests.join_all().await
+        })?;
+        let reports: Vec<(usize, Vec<Shard>)> = reports.into_iter().flatten().collect();
+        let home_origin = |shard: &Shard| shard.origin.filter(|origin| origin.region == u32::from(region));
+        // Ignore the shards of past incarnations, which are now mirrors.
+        let latest =
+            reports.iter().flat_map(|(_, shards)| shards).filter_map(home_origin).map(|home_origin| home_origin.incarnation).max();
+        let reports = reports.into_iter().map(|(index, mut shards)| {
+            shards.retain(|shard| home_origin(shard).map(|home_origin| home_origin.incarnation) == latest);
+            (index, shards)
+        });
+        Ok(Leadership { reports: reports.collect() })
+    }
+
+    /// Waits until all nodes of a region agree on each shard's leader and follow it.
+    ///
+    /// # Errors
+    /// Fails on timeout.
+    pub fn wait_healthy(&self, region: u8, timeout: Duration) -> Result<Leadership, ChaosError> {
+        let (nodes, deadline) = (self.nodes_of(region), Instant::now() + timeout);
+        loop {
+            let leadership = self.leadership(region)?;
+            let Some(problem) = leadership.health_problem(&nodes) else { return Ok(leadership) };
+            if Instant::now() > deadline {
+                return Err(ChaosError::violation(format!("the region is not well within {timeout:?}: {problem}")));
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    /// Returns the node that most recently logged becoming the placement driver.
+    ///
+    /// # Errors
+    /// Fails if no node has logged it.
+    pub fn driver(&self, region: u8) -> Result<usize, ChaosError> {
+        let announcements = self.nodes_of(region).into_iter().filter_map(|index| {
+            let log = self.node(index).log();
+            let line = log.lines().rfind(|line| line.contains(DRIVER_LOG))?;
+            Some((line.split_whitespace().next()?.to_owned(), index))
+        });
+        announcements.max()
+            .map(|(_, index)| index)
+            .ok_or_else(|| ChaosError::tool("no node says that it drives placement"))
+    }
+}
+
+async fn list_shards(endpoint: String) -> Option<Vec<Shard>> {
+    let request = async {
+        let channel = Endpoint::from_shared(endpoint).context("an endpoint")?.connect().await;
+        let mut client = ClusterServiceClient::new(channel.context("connecting")?);
+        let response = client.list_shards(ListShardsRequest::default()).await.context("list shards")?;
+        Ok::<_, ChaosError>(response.into_inner().shards)
+    };
+    tokio::time::timeout(REQUEST_TIMEOUT, request).await.ok()?.ok()
+}

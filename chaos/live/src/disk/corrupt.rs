@@ -1,0 +1,118 @@
+//! Corrupts the files of a running or stopped node by flipping bits, overwriting bytes or truncating.
+
+use std::collections::BTreeMap;
+use std::fs::{File, OpenOptions};
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+
+use rand::{Rng, RngExt as _};
+
+use crate::error::{Context as _, ChaosError};
+
+/// Flips one bit of the byte at `offset`.
+///
+/// # Errors
+/// Fails if the offset is out of range or the file cannot be written.
+pub fn flip_bit_at(path: &Path, offset: u64, bit: u8) -> Result<(), ChaosError> {
+    let file = open(path)?;
+    let mut byte = [0];
+    file.read_exact_at(&mut byte, offset).context(path.display())?;
+    file.write_all_at(&[byte[0] ^ (1 << (bit % 8))], offset).context(path.display())?;
+    file.sync_all().context(path.display())
+}
+
+/// Flips a random bit in the file and returns its byte offset.
+///
+/// # Errors
+/// See [`flip_bit_at`].
+pub fn flip_bit(path: &Path, rng: &mut impl Rng) -> Result<u64, ChaosError> {
+    let len = open(path)?.metadata().context(path.display())?.len();
+    if len == 0 {
+        return Err(ChaosError::tool(format!("{} is empty: it has no bit to flip", path.display())));
+    }
+    let offset = rng.random_range(0..len);
+    flip_bit_at(path, offset, rng.random_range(0..8))?;
+    Ok(offset)
+}
+
+/// Removes the last `bytes` bytes of the file.
+///
+/// # Errors
+/// Fails if the file cannot be written.
+pub fn truncate_tail(path: &Path, bytes: u64) -> Result<(), ChaosError> {
+    let file = open(path)?;
+    let len = file.metadata().context(path.display())?.len();
+    file.set_len(len.saturating_sub(bytes)).context(path.display())?;
+    file.sync_all().context(path.display())
+}
+
+/// Finds the space-terminated words that start with `prefix` in the files of `dir`.
+///
+/// # Errors
+/// Fails if the directory cannot be read.
+pub fn find_words(dir: &Path, prefix: &[u8]) -> Result<WordLocations, ChaosError> {
+    let mut words = WordLocations::new();
+    for entry in std::fs::read_dir(dir).context(dir.display())? {
+        let path = entry.context(dir.display())?.path();
+        // Skip a newly created file that was renamed since the listing.
+        let Ok(content) = std::fs::read(&path) else { continue };
+        for (offset, _) in content.windows(prefix.len()).enumerate().filter(|(_, window)| *window == prefix)
+        {
+            let rest = content[offset..].split(|byte| *byte == b' ').next().unwrap_or_default();
+            let word = rest.get(..MAX_WORD_BYTES.min(rest.len())).map(String::from_utf8_lossy);
+            let locations = words.entry(word.unwrap_or_default().into_owned()).or_default();
+            locations.push((path.clone(), offset as u64));
+        }
+    }
+    Ok(words)
+}
+
+/// The file and offset of each occurrence, by word.
+pub type WordLocations = BTreeMap<String, Vec<(PathBuf, u64)>>;
+
+const MAX_WORD_BYTES: usize = 64;
+
+/// Overwrites `bytes` bytes at `offset` with random data.
+///
+/// # Errors
+/// Fails if the file cannot be written.
+pub fn overwrite_random(path: &Path, offset: u64, bytes: usize, rng: &mut impl Rng) -> Result<(), ChaosError> {
+    let file = open(path)?;
+    let mut random = vec![0; bytes];
+    rng.fill(&mut random[..]);
+    file.write_all_at(&random, offset).context(path.display())?;
+    file.sync_all().context(path.display())
+}
+
+fn open(path: &Path) -> Result<File, ChaosError> {
+    OpenOptions::new().read(true).write(true).open(path).context(path.display())
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::SeedableRng as _;
+    use rand::rngs::StdRng;
+
+    use super::*;
+
+    #[test]
+    fn flips_truncates_finds_and_overwrites() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("file");
+        std::fs::write(&path, b"some bytes of a frame").unwrap();
+        let offset = flip_bit(&path, &mut StdRng::seed_from_u64(3)).unwrap();
+        let flipped = std::fs::read(&path).unwrap();
+        let changed =
+            flipped.iter().zip(b"some bytes of a frame").map(|(a, b)| (a ^ b).count_ones()).sum::<u32>();
+        assert!(changed == 1 && offset < 21);
+        truncate_tail(&path, 6).unwrap();
+        assert_eq!(std::fs::metadata(&path).unwrap().len(), 15);
+        std::fs::write(&path, b"xx us/0/1 us/0/22 us/1/3 us/0/1 us/0/").unwrap();
+        let words = find_words(dir.path(), b"us/0/").unwrap();
+        let locations = |word: &str| words[word].iter().map(|(_, offset)| *offset).collect::<Vec<_>>();
+        assert_eq!((locations("us/0/1"), locations("us/0/22"), words.len()), (vec![3, 25], vec![10], 3));
+        overwrite_random(&path, 4, 9, &mut StdRng::seed_from_u64(3)).unwrap();
+        let corrupted = std::fs::read(&path).unwrap();
+        assert_eq!((&corrupted[..4], &corrupted[13..17]), (&b"xx u"[..], &b"0/22"[..]));
+    }
+}

@@ -1,0 +1,193 @@
+//! Models the page cache of one file: what readers see, and what survives a power loss.
+//!
+//! A write never reaches the backing file before a sync. As on Linux, the blocks of a failed sync are not retried: they
+//! stay readable while cached but are never written back (fsyncgate).
+
+use std::collections::BTreeMap;
+use std::io;
+
+use rand::{Rng, RngExt as _};
+
+/// The granularity of the page cache.
+pub const BLOCK_BYTES: u64 = 4096;
+/// The unit that a disk writes atomically.
+const SECTOR_BYTES: usize = 512;
+
+type Block = Box<[u8; BLOCK_BYTES as usize]>;
+
+/// The durable storage beneath a file's page cache.
+pub trait BackingStore {
+    /// Reads the available bytes and leaves the rest of `buf` unchanged.
+    fn read(&self, buf: &mut [u8], offset: u64) -> io::Result<()>;
+    fn write(&mut self, bytes: &[u8], offset: u64) -> io::Result<()>;
+    /// Truncates the file or extends it with zeros.
+    fn set_len(&mut self, len: u64) -> io::Result<()>;
+    /// Makes all previous changes durable.
+    fn sync(&mut self) -> io::Result<()>;
+}
+
+/// The unsynced blocks that a power loss discards.
+#[derive(Debug)]
+pub enum BlockLoss<'a, R> {
+    /// Every unsynced block.
+    All,
+    /// A random subset, with some blocks torn, because a disk may reorder writes.
+    Some(&'a mut R),
+}
+
+/// The page cache of one file.
+#[derive(Debug)]
+pub struct PageCache {
+    /// File length as seen by readers.
+    len: u64,
+    /// File length on disk.
+    synced_len: u64,
+    /// Lowest length that the file was truncated to since the last sync, or `u64::MAX`. Disk content beyond it is
+    /// hidden.
+    truncated_at: u64,
+    /// Blocks that are written but not synced.
+    dirty: BTreeMap<u64, Block>,
+    /// Blocks of a failed sync, which stay readable but are never written.
+    failed: BTreeMap<u64, Block>,
+}
+
+impl PageCache {
+    /// Creates an empty cache for a file of `len` bytes.
+    pub fn new(len: u64) -> Self {
+        Self { len, synced_len: len, truncated_at: u64::MAX, dirty: BTreeMap::new(), failed: BTreeMap::new() }
+    }
+
+    /// Returns the file length as seen by readers.
+    pub fn len(&self) -> u64 {
+        self.len
+    }
+
+    /// Returns whether the disk has everything that readers see.
+    pub fn is_synced(&self) -> bool {
+        self.dirty.is_empty()
+            && self.failed.is_empty()
+            && self.len == self.synced_len
+            && self.truncated_at == u64::MAX
+    }
+
+    /// Returns the size of the dirty blocks.
+    pub fn dirty_bytes(&self) -> u64 {
+        self.dirty.len() as u64 * BLOCK_BYTES
+    }
+
+    /// Reads up to `len` bytes.
+    pub fn read(&self, disk: &impl BackingStore, offset: u64, len: usize) -> io::Result<Vec<u8>> {
+        let end = self.len.min(offset.saturating_add(len as u64));
+        if end <= offset {
+            return Ok(Vec::new());
+        }
+        let mut bytes = vec![0; (end - offset) as usize];
+        // Read from disk in one piece, then overlay the cached blocks.
+        let on_disk = end.min(self.synced_len).min(self.truncated_at).saturating_sub(offset) as usize;
+        disk.read(&mut bytes[..on_disk], offset)?;
+        for blocks in [&self.failed, &self.dirty] {
+            for (number, block) in blocks.range(offset / BLOCK_BYTES..end.div_ceil(BLOCK_BYTES)) {
+                let start = number * BLOCK_BYTES;
+                let (from, to) = (start.max(offset), (start + BLOCK_BYTES).min(end));
+                bytes[(from - offset) as usize..(to - offset) as usize]
+                    .copy_from_slice(&block[(from - start) as usize..(to - start) as usize]);
+            }
+        }
+        Ok(bytes)
+    }
+
+    /// Writes to the cache only.
+    pub fn write(&mut self, disk: &impl BackingStore, bytes: &[u8], offset: u64) -> io::Result<()> {
+        let end = offset + bytes.len() as u64;
+        for number in offset / BLOCK_BYTES..end.div_ceil(BLOCK_BYTES) {
+            let start = number * BLOCK_BYTES;
+            let (from, to) = (start.max(offset), (start + BLOCK_BYTES).min(end));
+            let chunk = &bytes[(from - offset) as usize..(to - offset) as usize];
+            let block = if self.dirty.contains_key(&number) || chunk.len() as u64 == BLOCK_BYTES {
+                self.dirty.entry(number).or_insert_with(|| Box::new([0; BLOCK_BYTES as usize]))
+            } else {
+                let mut block = Box::new([0; BLOCK_BYTES as usize]);
+                let current = self.read(disk, start, BLOCK_BYTES as usize)?;
+                block[..current.len()].copy_from_slice(&current);
+                self.dirty.entry(number).or_insert(block)
+            };
+            block[(from - start) as usize..(to - start) as usize].copy_from_slice(chunk);
+            self.failed.remove(&number);
+        }
+        self.len = self.len.max(end);
+        Ok(())
+    }
+
+    /// Truncates or extends the file in the cache only.
+    pub fn set_len(&mut self, len: u64) {
+        if len < self.len {
+            for blocks in [&mut self.dirty, &mut self.failed] {
+                blocks.split_off(&len.div_ceil(BLOCK_BYTES));
+                if let Some(block) = blocks.get_mut(&(len / BLOCK_BYTES)) {
+                    block[(len % BLOCK_BYTES) as usize..].fill(0);
+                }
+            }
+            self.truncated_at = self.truncated_at.min(len);
+        }
+        self.len = len;
+    }
+
+    /// Writes the dirty blocks and the length to disk.
+    pub fn sync(&mut self, disk: &mut impl BackingStore) -> io::Result<()> {
+        self.apply_len(disk, self.len)?;
+        for (number, block) in std::mem::take(&mut self.dirty) {
+            write_block(disk, number, &block[..], self.len)?;
+        }
+        disk.sync()
+    }
+
+    /// Simulates a failed sync: the dirty blocks will never be written.
+    pub fn fail_sync(&mut self) {
+        self.failed.append(&mut self.dirty);
+    }
+
+    /// Simulates a power loss: writes the surviving blocks and clears the cache.
+    pub fn lose_power(&mut self, disk: &mut impl BackingStore, loss: BlockLoss<'_, impl Rng>) -> io::Result<()> {
+        if let BlockLoss::Some(rng) = loss {
+            let len =
+                if rng.random_bool(0.5) { self.len } else { self.synced_len.min(self.len.min(self.truncated_at)) };
+            if len != self.synced_len || self.truncated_at != u64::MAX {
+                self.apply_len(disk, len)?;
+            }
+            for (number, block) in std::mem::take(&mut self.dirty) {
+                let sectors = rng.random_range(0..=BLOCK_BYTES as usize / SECTOR_BYTES);
+                if rng.random_bool(0.5) {
+                    let written_len = if rng.random_bool(0.2) { sectors * SECTOR_BYTES } else { BLOCK_BYTES as usize };
+                    write_block(disk, number, &block[..written_len], self.synced_len)?;
+                }
+            }
+            disk.sync()?;
+        }
+        *self = Self::new(self.synced_len);
+        Ok(())
+    }
+
+    fn apply_len(&mut self, disk: &mut impl BackingStore, len: u64) -> io::Result<()> {
+        if self.truncated_at < self.synced_len {
+            disk.set_len(self.truncated_at)?;
+            self.synced_len = self.truncated_at;
+        }
+        if len != self.synced_len {
+            disk.set_len(len)?;
+            self.synced_len = len;
+        }
+        self.truncated_at = u64::MAX;
+        Ok(())
+    }
+}
+
+/// Writes the part of `block` that lies within a file of `len` bytes.
+fn write_block(disk: &mut impl BackingStore, number: u64, block: &[u8], len: u64) -> io::Result<()> {
+    let start = number * BLOCK_BYTES;
+    let valid_len = (len.saturating_sub(start) as usize).min(block.len());
+    disk.write(&block[..valid_len], start)
+}
+
+#[cfg(test)]
+#[path = "page_cache_tests.rs"]
+mod tests;

@@ -1,0 +1,40 @@
+//! A host-wide lock that allows one live cluster at a time, because namespaces and mounts have fixed names and the
+//! tests are timing-sensitive.
+
+use std::fs::{File, OpenOptions};
+use std::os::fd::AsFd as _;
+use std::path::PathBuf;
+
+use rustix::fs::{FlockOperation, flock};
+
+use crate::disk::{PowerFs, SmallDisk};
+use crate::net::Namespaces;
+use crate::error::{Context as _, ChaosError};
+use crate::cluster::LiveCluster;
+
+/// Prevents other live clusters from starting. The kernel releases the lock when the process exits, even after a crash.
+#[derive(Debug)]
+pub struct HostLock {
+    _file: File,
+}
+
+impl HostLock {
+    /// Acquires the lock and removes the namespaces, mounts, loop devices and directories of an interrupted run. That
+    /// run's nodes have already exited, because they watch a pipe to it.
+    ///
+    /// # Errors
+    /// Returns [`ChaosError::Skip`] without root. Also fails if a leftover cannot be removed.
+    pub fn acquire() -> Result<Self, ChaosError> {
+        if !rustix::process::geteuid().is_root() {
+            return Err(ChaosError::Skip("namespaces, mounts and loop devices need root".to_owned()));
+        }
+        let path: PathBuf = std::env::temp_dir().join("meridian-chaos-live.lock");
+        let file = OpenOptions::new().create(true).append(true).open(&path).context(path.display())?;
+        flock(file.as_fd(), FlockOperation::LockExclusive).context(path.display())?;
+        Namespaces::remove_leftovers()?;
+        PowerFs::remove_leftovers()?;
+        SmallDisk::remove_leftovers()?;
+        LiveCluster::remove_leftovers()?;
+        Ok(Self { _file: file })
+    }
+}

@@ -1,0 +1,86 @@
+//! Creates one-way network partitions with nftables rules on the receiver, so that packets appear to be lost in
+//! transit.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+use std::net::Ipv4Addr;
+
+use crate::net::{NetHost, enter};
+use crate::shell::run_with_input;
+use crate::error::ChaosError;
+
+/// The way in which traffic is blocked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum BlockMode {
+    /// Packets are dropped silently.
+    Drop,
+    /// TCP packets are rejected with a reset, as by a firewall or a host whose process has exited.
+    Reset,
+}
+
+/// All blocked directions of a cluster. Each change rewrites the receiver's whole table, so the rules cannot drift from
+/// this state.
+#[derive(Debug, Default)]
+pub struct Firewall {
+    by_receiver: BTreeMap<NetHost, BTreeSet<(Ipv4Addr, BlockMode)>>,
+}
+
+impl Firewall {
+    /// Blocks traffic from `from` to `to`, in that direction only. `from` is the source address as `to` sees it.
+    ///
+    /// # Errors
+    /// Returns [`ChaosError::Skip`] without `nft`.
+    pub fn block(&mut self, from: Ipv4Addr, to: NetHost, mode: BlockMode) -> Result<(), ChaosError> {
+        let blocks = self.by_receiver.entry(to).or_default();
+        blocks.insert((from, mode));
+        apply(to, blocks)
+    }
+
+    /// Unblocks traffic from `from` to `to`.
+    ///
+    /// # Errors
+    /// See [`Firewall::block`].
+    pub fn unblock(&mut self, from: Ipv4Addr, to: NetHost) -> Result<(), ChaosError> {
+        let blocks = self.by_receiver.entry(to).or_default();
+        blocks.retain(|(address, _)| *address != from);
+        apply(to, blocks)
+    }
+
+    /// Removes all rules.
+    ///
+    /// # Errors
+    /// See [`Firewall::block`].
+    pub fn unblock_all(&mut self) -> Result<(), ChaosError> {
+        for (to, _) in std::mem::take(&mut self.by_receiver) {
+            apply(to, &BTreeSet::new())?;
+        }
+        Ok(())
+    }
+}
+
+fn apply(to: NetHost, blocks: &BTreeSet<(Ipv4Addr, BlockMode)>) -> Result<(), ChaosError> {
+    let rules = nft_table(blocks);
+    in_namespace(to, || run_with_input("nft", &["-f", "-"], &rules).map(|_| ()))
+}
+
+/// Renders the whole table, which `nft -f` applies atomically.
+fn nft_table(blocks: &BTreeSet<(Ipv4Addr, BlockMode)>) -> String {
+    let mut text = String::from("table ip mlive {}\ndelete table ip mlive\n");
+    if blocks.is_empty() {
+        return text;
+    }
+    text.push_str("table ip mlive {\n chain in {\n  type filter hook input priority 0; policy accept;\n");
+    for (from, mode) in blocks {
+        let _ = match mode {
+            BlockMode::Drop => writeln!(text, "  ip saddr {from} drop"),
+            // Let incoming resets through: a reset is never answered with another, and those sent for the opposite
+            // direction must arrive.
+            BlockMode::Reset => writeln!(
+                text,
+                "  ip saddr {from} tcp flags & rst == 0 reject with tcp reset\n  ip saddr {from} meta l4proto != tcp drop"
+            ),
+        };
+    }
+    text.push_str(" }\n}\n");
+    text
+}

@@ -1,0 +1,82 @@
+//! Polls a node for the end of the stream and records the responses. This exercises linearizable reads, including on a
+//! deposed leader that does not know it yet.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use meridian_sdk::{Client, ClientOptions};
+use tokio::task::JoinHandle;
+
+use crate::record::{Recorder, EntryKind, lane_name};
+use crate::error::{Context as _, ChaosError};
+use crate::cluster::LiveCluster;
+
+const PROBE_INTERVAL: Duration = Duration::from_millis(400);
+/// Kept short, so that a node resuming from a pause finds a request that is newer than the writes made in the meantime.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A background task that sends linearizable reads to one node.
+#[derive(Debug)]
+pub struct ReadProbe {
+    stop: Arc<AtomicBool>,
+    task: JoinHandle<()>,
+}
+
+impl ReadProbe {
+    /// Starts polling the node at `index`.
+    ///
+    /// # Errors
+    /// Fails if the cluster has shut down.
+    pub fn start(cluster: &LiveCluster, recorder: &Recorder, index: usize, stream: &str) -> Result<Self, ChaosError> {
+        let stop = Arc::new(AtomicBool::new(false));
+        let options = ClientOptions {
+            discover: false,
+            connect_timeout: PROBE_TIMEOUT,
+            attempt_timeout: PROBE_TIMEOUT,
+            retry_for: PROBE_TIMEOUT,
+            ..ClientOptions::default()
+        };
+        let client = Client::connect(vec![cluster.endpoint(index)], options).context("a client")?;
+        let probe = ProbeTask {
+            client,
+            node: cluster.node(index).name.clone(),
+            stream: stream.to_owned(),
+            recorder: recorder.clone(),
+            stop: Arc::clone(&stop),
+        };
+        Ok(Self { stop, task: cluster.clients.spawn(probe.run())? })
+    }
+
+    /// Stops the task and waits for it.
+    ///
+    /// # Errors
+    /// Fails if the task panicked.
+    pub fn stop(self, cluster: &LiveCluster) -> Result<(), ChaosError> {
+        self.stop.store(true, Ordering::Release);
+        cluster.clients.join(self.task)
+    }
+}
+
+struct ProbeTask {
+    client: Client,
+    node: String,
+    stream: String,
+    recorder: Recorder,
+    stop: Arc<AtomicBool>,
+}
+
+impl ProbeTask {
+    async fn run(self) {
+        while !self.stop.load(Ordering::Acquire) {
+            self.recorder.record(EntryKind::Asked { node: self.node.clone() });
+            // An error or timeout is not recorded, because it violates no invariant.
+            if let Ok(latest) = self.client.latest(&self.stream).await {
+                let ends = latest.cursor.lanes().map(|(lane, next)| (lane_name(&lane), next.0)).collect();
+                let region = latest.confirmed.region.0;
+                self.recorder.record(EntryKind::Told { node: self.node.clone(), region, ends });
+            }
+            tokio::time::sleep(PROBE_INTERVAL).await;
+        }
+    }
+}

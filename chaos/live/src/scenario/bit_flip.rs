@@ -1,0 +1,114 @@
+//! Fault 4: bits flip in frames on one node, while intact copies exist in the same or another region. A corrupt frame
+//! must never be served, even by an isolated node. It must be repaired from another node and counted in a metric.
+
+use std::time::Duration;
+
+use rand::RngExt as _;
+use rustix::process::Signal;
+
+use crate::disk::flip_bit_at;
+use crate::scenario::corruption::{EventOnDisk, uncompressed_load};
+use crate::scenario::quorum::three_node_spec;
+use crate::scenario::{ScenarioResult, RunOptions, Harness};
+use crate::error::ChaosError;
+use crate::cluster::DiskKind;
+
+/// Number of frames corrupted in each round.
+const FLIPS_PER_ROUND: usize = 4;
+/// Events whose numbers differ by this much are never in the same frame, because batches close at 2 KiB.
+const MIN_EVENT_DISTANCE: u64 = 150;
+const ISOLATED_READ_TIMEOUT: Duration = Duration::from_secs(6);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub fn run(options: RunOptions) -> ScenarioResult {
+    Harness::run(options, three_node_spec(DiskKind::Plain), uncompressed_load(), |harness| {
+        for round in 0..options.rounds(9, 3) {
+            let victim = harness.pick_victim(round % 3)?;
+            let name = harness.node_name(victim);
+            let acked_at = harness.wait_applied(2 * FLIPS_PER_ROUND as u64 * MIN_EVENT_DISTANCE)?;
+            harness.sleep_random(500);
+            match (round / 3) % 3 {
+                0 => flip_while_running(harness, victim, acked_at)?,
+                1 => flip_while_stopped(harness, victim, acked_at, Signal::TERM)?,
+                _ => flip_while_stopped(harness, victim, acked_at, Signal::KILL)?,
+            }
+            harness.wait_healthy()?;
+            harness.log_step(format!("{name} gives everything as it was published"));
+        }
+        Ok(())
+    })
+}
+
+/// Corrupts a running node's disk while the node is isolated, then reconnects it for repair.
+fn flip_while_running(harness: &mut Harness, victim: usize, acked_at: Duration) -> Result<(), ChaosError> {
+    let name = harness.node_name(victim);
+    // Restart first, because a node may serve events received since its start from memory.
+    stop(harness, victim, Signal::TERM)?;
+    harness.restart(&[victim])?;
+    harness.wait_healthy()?;
+    harness.cluster.isolate_from_nodes(victim)?;
+    let before = harness.damage_metrics(victim).ok_or_else(|| ChaosError::tool(format!("{name} does not answer")))?;
+    let corrupted = flip(harness, victim, acked_at)?;
+    let isolated_read = harness.read_checked(victim, ISOLATED_READ_TIMEOUT)?;
+    let was_served = |event: &EventOnDisk| isolated_read.lanes.values().flatten().any(|row| row.id == event.id);
+    if let Some(event) = corrupted.iter().find(|event| was_served(event)) {
+        return Err(ChaosError::violation(format!("{name} gives {}, which is damaged on its disk", event.id)));
+    }
+    let quarantined = harness.damage_metrics(victim).unwrap_or_default().quarantined;
+    if isolated_read.error.is_none() || quarantined == 0 {
+        return Err(ChaosError::violation(format!(
+            "{name} has read over what is damaged: {:?}, {quarantined} frames in quarantine",
+            isolated_read.error
+        )));
+    }
+    harness.log_step(format!("alone it holds back {quarantined}: {}", isolated_read.error.unwrap_or_default()));
+    harness.cluster.firewall.unblock_all()?;
+    let repaired = harness.wait_repaired(victim)?.repaired - before.repaired;
+    harness.log_step(format!("it is among the others again; {repaired} frames are repaired"));
+    if repaired < corrupted.len() as u64 {
+        return Err(ChaosError::violation(format!("{} frames were hit, {repaired} are counted", corrupted.len())));
+    }
+    Ok(())
+}
+
+/// Corrupts a stopped node's disk. The damage is detected at start-up or on read.
+fn flip_while_stopped(harness: &mut Harness, victim: usize, acked_at: Duration, signal: Signal) -> Result<(), ChaosError> {
+    stop(harness, victim, signal)?;
+    let corrupted = flip(harness, victim, acked_at)?;
+    harness.restart(&[victim])?;
+    let repaired = harness.wait_repaired(victim)?.repaired;
+    let stop_kind = if signal == Signal::TERM { "its end in order" } else { "a kill" };
+    harness.log_step(format!("it is back after {stop_kind}; {repaired} frames are repaired"));
+    // After a kill, the index may lack some applied frames, and those are fetched again instead of counted as
+    // repaired.
+    if signal == Signal::TERM && repaired < corrupted.len() as u64 {
+        return Err(ChaosError::violation(format!("{} frames were hit, {repaired} are counted", corrupted.len())));
+    }
+    Ok(())
+}
+
+fn stop(harness: &mut Harness, victim: usize, signal: Signal) -> Result<(), ChaosError> {
+    harness.cluster.node_mut(victim).signal(signal);
+    harness.cluster.node_mut(victim).wait_exit(EXIT_TIMEOUT)
+}
+
+/// Flips one bit inside an event in each of several frames.
+fn flip(harness: &mut Harness, victim: usize, acked_at: Duration) -> Result<Vec<EventOnDisk>, ChaosError> {
+    let mut candidates = harness.locate_events(victim, acked_at)?;
+    let mut corrupted: Vec<EventOnDisk> = Vec::new();
+    while corrupted.len() < FLIPS_PER_ROUND && !candidates.is_empty() {
+        let event = candidates.swap_remove(harness.rng.random_range(0..candidates.len()));
+        candidates.retain(|other| other.number.abs_diff(event.number) > MIN_EVENT_DISTANCE);
+        corrupted.push(event);
+    }
+    if corrupted.len() < FLIPS_PER_ROUND {
+        return Err(ChaosError::tool("too few events lie on that disk"));
+    }
+    for event in &corrupted {
+        let byte_offset = harness.rng.random_range(0..event.id.len() as u64 + 1 + uncompressed_load().padding as u64);
+        flip_bit_at(&event.file, event.file_offset + byte_offset, harness.rng.random_range(0..8))?;
+    }
+    let ids: Vec<&str> = corrupted.iter().map(|event| event.id.as_str()).collect();
+    harness.log_fault(format!("on {}: a bit flips in the frames of {}", harness.node_name(victim), ids.join(", ")));
+    Ok(corrupted)
+}

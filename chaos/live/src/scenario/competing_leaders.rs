@@ -1,0 +1,80 @@
+//! Fault 14: two nodes compete for one epoch. At most one node may lead a shard in any epoch.
+//!
+//! A leader is paused until it is declared dead, and the placement driver is paused in the middle of the election.
+//! Another driver takes over the unfinished election, and then both paused nodes resume their work. A node's reaction
+//! to an actual violation is tested in the simulator, because none can be caused here.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use rand::RngExt as _;
+use rustix::process::Signal;
+
+use crate::record::Load;
+use crate::scenario::quorum::{US, three_node_spec};
+use crate::scenario::{ScenarioResult, RunOptions, Harness};
+use crate::error::ChaosError;
+use crate::cluster::DiskKind;
+
+/// A node is declared dead after one second without contact, so the election runs at about this time.
+const ELECTION_WINDOW_MS: std::ops::Range<u64> = 930..1150;
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(40);
+const POLL_INTERVAL: Duration = Duration::from_millis(30);
+
+/// The nodes that claimed leadership, by shard and epoch.
+type Claims = BTreeMap<(u32, u32), BTreeSet<usize>>;
+
+pub fn run(options: RunOptions) -> ScenarioResult {
+    Harness::run(options, three_node_spec(DiskKind::Plain), Load::default(), |harness| {
+        let mut claims = Claims::new();
+        for _ in 0..options.rounds(10, 2) {
+            let leadership = harness.wait_healthy()?;
+            let driver = harness.cluster.driver(US)?;
+            let led_count = |index: &usize| leadership.led_by(*index).len();
+            let leader = harness.other_nodes(driver).into_iter().max_by_key(led_count);
+            let leader = leader.ok_or_else(|| ChaosError::tool("the region has three nodes"))?;
+            let since = harness.recorder.elapsed();
+            harness.cluster.node_mut(leader).signal(Signal::STOP);
+            let leader_pause = Duration::from_millis(harness.rng.random_range(ELECTION_WINDOW_MS));
+            std::thread::sleep(leader_pause);
+            harness.cluster.node_mut(driver).signal(Signal::STOP);
+            harness.cluster.node_mut(leader).signal(Signal::CONT);
+            harness.log_fault(format!(
+                "{}, which leads {} shards, stands still for {leader_pause:?}, and then {}, which drives placement",
+                harness.node_name(leader),
+                led_count(&leader),
+                harness.node_name(driver)
+            ));
+            let driver_pause = Duration::from_millis(harness.rng.random_range(1500..4000));
+            harness.collect_claims(&mut claims, driver_pause)?;
+            harness.cluster.node_mut(driver).signal(Signal::CONT);
+            harness.log_step(format!("{} goes on", harness.node_name(driver)));
+            harness.collect_claims(&mut claims, Duration::from_millis(1500))?;
+            let stall = harness.wait_acks_resume(since, RECOVERY_TIMEOUT)?;
+            harness.log_stall("in all", stall);
+        }
+        harness.log_step(format!("{} epochs of shards were claimed, each by one", claims.len()));
+        Ok(())
+    })
+}
+
+impl Harness {
+    /// Polls all nodes' leadership claims for `duration`, and fails if two claim the same epoch of a shard.
+    fn collect_claims(&self, claims: &mut Claims, duration: Duration) -> Result<(), ChaosError> {
+        let deadline = Instant::now() + duration;
+        while Instant::now() < deadline {
+            let leadership = self.cluster.leadership(US)?;
+            for index in leadership.reports.keys() {
+                for claim in leadership.led_by(*index) {
+                    let claimants = claims.entry(claim).or_default();
+                    claimants.insert(*index);
+                    if claimants.len() > 1 {
+                        return Err(ChaosError::violation(format!("of shard and epoch {claim:?}, {claimants:?} lead")));
+                    }
+                }
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,186 @@
+//! Helpers for corruption scenarios: locating events on disk, reading damage metrics and checking what a node serves.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use meridian_sdk::types::{Lane, Offset};
+use meridian_sdk::{Codec, LaneExtent, RangeDigest};
+use rand::seq::IndexedRandom as _;
+
+use crate::disk::{WordLocations, find_words};
+use crate::record::{Load, NodeRead, EntryKind, lane_name, read_node};
+use crate::scenario::Harness;
+use crate::scenario::harness::STREAM;
+use crate::error::{Context as _, ChaosError};
+
+/// Time after which an acknowledged event is applied on every healthy node.
+const APPLY_WAIT: Duration = Duration::from_secs(4);
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(90);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Returns an uncompressed load, so that event bytes can be found on disk.
+pub(super) fn uncompressed_load() -> Load {
+    Load { codec: Codec::None, ..Load::default() }
+}
+
+/// A node's corruption metrics.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct DamageMetrics {
+    /// Number of shards that may have lost their tails.
+    pub damaged_shards: u64,
+    /// Number of frames that the node refuses to serve.
+    pub quarantined: u64,
+    /// Number of frames restored from another node.
+    pub repaired: u64,
+}
+
+/// An event and its location on one node's disk.
+#[derive(Clone, Debug)]
+pub(super) struct EventOnDisk {
+    pub id: String,
+    pub number: u64,
+    pub lane: String,
+    pub offset: u64,
+    pub file: PathBuf,
+    pub file_offset: u64,
+}
+
+impl Harness {
+    /// Picks the node to corrupt: a follower for 0, the leader for 1, and otherwise the mirror region's node.
+    pub(super) fn pick_victim(&mut self, number: u32) -> Result<usize, ChaosError> {
+        let leader = self.leader()?;
+        match number {
+            0 => {
+                let others = self.other_nodes(leader);
+                others.choose(&mut self.rng).copied().ok_or_else(|| ChaosError::tool("no follower"))
+            }
+            1 => Ok(leader),
+            _ => self.cluster.first_node_of("eu"),
+        }
+    }
+
+    /// Waits for `more` acks in `us` and for those events to be applied. Returns the time at which they were
+    /// acknowledged.
+    pub(super) fn wait_applied(&self, more: u64) -> Result<Duration, ChaosError> {
+        self.wait_region_acks("us", more, Duration::from_secs(60))?;
+        let acked_at = self.recorder.elapsed();
+        std::thread::sleep(APPLY_WAIT);
+        Ok(acked_at)
+    }
+
+    /// Returns the `us` events acknowledged earlier than `before` that occur exactly once in the node's volume, sorted
+    /// by file and offset.
+    pub(super) fn locate_events(&self, index: usize, before: Duration) -> Result<Vec<EventOnDisk>, ChaosError> {
+        let cutoff_micros = before.as_micros() as u64;
+        let words: WordLocations = find_words(&self.cluster.node(index).data_dir().join("volume"), b"us/0/")?;
+        let mut located = Vec::new();
+        for entry in self.recorder.entries()? {
+            let EntryKind::Ack { id, lane, offset, .. } = entry.what else { continue };
+            let number = id.strip_prefix("us/0/").and_then(|number| number.parse().ok());
+            if let (Some(number), Some([(file, at)])) = (number, words.get(&id).map(Vec::as_slice))
+                && entry.at < cutoff_micros
+            {
+                located.push(EventOnDisk { id, number, lane, offset, file: file.clone(), file_offset: *at });
+            }
+        }
+        located.sort_unstable_by(|a, b| (&a.file, a.file_offset).cmp(&(&b.file, b.file_offset)));
+        Ok(located)
+    }
+
+    /// Returns the node's damage metrics, or `None` if it is unreachable.
+    pub(super) fn damage_metrics(&self, index: usize) -> Option<DamageMetrics> {
+        let count = |name| self.cluster.metric(index, name, "").map(|value| value as u64);
+        Some(DamageMetrics {
+            damaged_shards: count("meridian_damaged_shards")?,
+            quarantined: count("meridian_quarantined_frames")?,
+            repaired: count("meridian_repaired_frames")?,
+        })
+    }
+
+    /// Reads from one node and checks that every event is intact and at its acknowledged position.
+    ///
+    /// # Errors
+    /// Fails if an event is corrupt or misplaced.
+    pub(super) fn read_checked(&self, index: usize, timeout: Duration) -> Result<NodeRead, ChaosError> {
+        let read = read_node(&self.cluster, index, STREAM, timeout)?;
+        let mut positions: BTreeMap<String, (String, u64)> = BTreeMap::new();
+        let mut published = std::collections::BTreeSet::new();
+        for entry in self.recorder.entries()? {
+            match entry.what {
+                EntryKind::Call { id, .. } => drop(published.insert(id)),
+                EntryKind::Ack { id, lane, offset, .. } => drop(positions.insert(id, (lane, offset))),
+                _ => {}
+            }
+        }
+        for (lane, rows) in &read.lanes {
+            for row in rows {
+                let is_at_position = positions.get(&row.id).is_none_or(|position| *position == (lane.clone(), row.offset));
+                if !published.contains(&row.id) || !is_at_position {
+                    let name = self.node_name(index);
+                    return Err(ChaosError::violation(format!(
+                        "{name} gives {} at {} of {lane}",
+                        row.id, row.offset
+                    )));
+                }
+            }
+        }
+        Ok(read)
+    }
+
+    /// Returns whether the node is the only one in its region.
+    pub(super) fn is_only_node(&self, index: usize) -> bool {
+        self.cluster.nodes_of(self.cluster.node(index).location().0).len() == 1
+    }
+
+    /// Waits until the node serves everything and reports no damage. In a single-node region, damaged home shards are
+    /// tolerated: a shard stays closed if the damage may hide its last frames.
+    pub(super) fn wait_repaired(&self, index: usize) -> Result<DamageMetrics, ChaosError> {
+        let deadline = Instant::now() + REPAIR_TIMEOUT;
+        loop {
+            let (read, metrics) = (self.read_checked(index, READ_TIMEOUT)?, self.damage_metrics(index));
+            if let (None, Some(metrics)) = (&read.error, metrics)
+                && metrics.quarantined == 0
+                && (metrics.damaged_shards == 0 || self.is_only_node(index))
+            {
+                return Ok(metrics);
+            }
+            if Instant::now() > deadline {
+                return Err(ChaosError::violation(format!(
+                    "{} is not repaired within {REPAIR_TIMEOUT:?}: {metrics:?}, {:?}\n{}",
+                    self.node_name(index),
+                    read.error,
+                    self.cluster.node(index).log_tail()
+                )));
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    /// Returns the extent of each of the node's lanes, retrying until it responds.
+    pub(super) fn extents(&self, index: usize) -> Result<BTreeMap<String, LaneExtent>, ChaosError> {
+        let endpoint = self.cluster.endpoint(index);
+        let lanes = self.cluster.clients.run(async move {
+            let admin = crate::cluster::single_node_client(endpoint, REQUEST_TIMEOUT)?.admin();
+            admin.list_lanes(STREAM).await.context("listing lanes")
+        })??;
+        Ok(lanes.into_iter().map(|extent| (lane_name(&extent.lane), extent)).collect())
+    }
+
+    /// Has the node compute the digest of a lane range from its disk.
+    pub(super) fn digest(
+        &self,
+        index: usize,
+        lane: Lane,
+        from: u64,
+        end: Offset,
+    ) -> Result<RangeDigest, ChaosError> {
+        let endpoint = self.cluster.endpoint(index);
+        self.cluster.clients.run(async move {
+            let admin = crate::cluster::single_node_client(endpoint, REQUEST_TIMEOUT)?.admin();
+            admin.digest(STREAM, lane, Offset(from), end).await.context("reading a part of a lane")
+        })?
+    }
+}

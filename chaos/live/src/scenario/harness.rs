@@ -1,0 +1,263 @@
+//! The harness shared by all scenarios: a cluster, a publisher and consumer in every region, and the recorded history.
+
+use std::time::{Duration, Instant};
+
+use meridian_sdk::v1::StreamSettings;
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
+
+use crate::invariants::{Evidence, AcceptedLoss};
+use crate::record::{ReadProbe, RecordingConsumer, Load, RecordingPublisher, Recorder, EntryKind, read_final_state};
+use crate::scenario::{ScenarioResult, RunOptions};
+use crate::error::{Context as _, ChaosError};
+use crate::cluster::{ClusterSpec, LiveCluster};
+
+/// The stream that every scenario publishes to.
+pub const STREAM: &str = "live";
+pub const PARTITIONS: u32 = 4;
+const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(120);
+const CONSUME_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The cluster and clients of a running scenario.
+#[derive(Debug)]
+pub struct Harness {
+    publishers: Vec<RecordingPublisher>,
+    consumers: Vec<RecordingConsumer>,
+    read_probes: Vec<ReadProbe>,
+    pub recorder: Recorder,
+    /// Source of the scenario's random choices, seeded for reproducibility.
+    pub rng: StdRng,
+    /// Whether publish errors are acceptable in this scenario.
+    pub errors_allowed: bool,
+    /// Data loss that the scenario accepts because it destroyed disks.
+    pub accepted_losses: Vec<AcceptedLoss>,
+    /// Whether to keep logs after a failure. Tests that expect violations clear it.
+    pub keep_logs_on_failure: bool,
+    /// Declared last, so that the clients are dropped before the cluster.
+    pub cluster: LiveCluster,
+}
+
+impl Harness {
+    /// Starts a cluster in which every region publishes and consumes, runs `scenario` and checks the invariants.
+    ///
+    /// # Errors
+    /// Fails if the host cannot run the cluster or `scenario` fails. Configs, logs and the history are kept after a
+    /// failure.
+    pub fn run(
+        options: RunOptions,
+        plan: ClusterSpec,
+        load: Load,
+        scenario: impl FnOnce(&mut Self) -> Result<(), ChaosError>,
+    ) -> ScenarioResult {
+        let mut harness = Self::start(options, plan, load)?;
+        let result = scenario(&mut harness).and_then(|()| harness.evaluate());
+        let passed = result.as_ref().is_ok_and(|verdict| verdict.breaches.is_empty());
+        if !passed && harness.keep_logs_on_failure && !matches!(result, Err(ChaosError::Skip(_))) {
+            harness.cluster.keep_logs();
+            crate::print_line(&format!(
+                "   configurations, logs and the record are in {}",
+                harness.cluster.dir().display()
+            ));
+        }
+        result
+    }
+
+    fn start(options: RunOptions, plan: ClusterSpec, load: Load) -> Result<Self, ChaosError> {
+        let cluster = LiveCluster::start(&ClusterSpec { seed: options.seed, ..plan })?;
+        let recorder = Recorder::create(&cluster.path("record.jsonl"))?;
+        create_stream(&cluster)?;
+        let mut harness = Self {
+            publishers: Vec::new(),
+            consumers: Vec::new(),
+            read_probes: Vec::new(),
+            recorder,
+            rng: StdRng::seed_from_u64(options.seed),
+            errors_allowed: false,
+            accepted_losses: Vec::new(),
+            keep_logs_on_failure: true,
+            cluster,
+        };
+        for region in 1..=harness.region_count() {
+            harness.consumers.push(RecordingConsumer::start(&harness.cluster, &harness.recorder, region, STREAM)?);
+            harness.publishers.push(RecordingPublisher::start(&harness.cluster, &harness.recorder, region, 0, STREAM, load)?);
+        }
+        for index in harness.cluster.active_nodes() {
+            harness.read_probes.push(ReadProbe::start(&harness.cluster, &harness.recorder, index, STREAM)?);
+        }
+        harness.wait_acks(50)?;
+        Ok(harness)
+    }
+
+    pub fn region_count(&self) -> u8 {
+        u8::try_from(self.cluster.regions().len()).unwrap_or(u8::MAX)
+    }
+
+    /// Logs and records an injected fault.
+    pub fn log_fault(&self, message: impl Into<String>) {
+        self.log(message.into(), true);
+    }
+
+    /// Logs and records a step that is not a fault, such as healing one.
+    pub fn log_step(&self, message: impl Into<String>) {
+        self.log(message.into(), false);
+    }
+
+    fn log(&self, message: String, counts: bool) {
+        let marker = if counts { '*' } else { ' ' };
+        crate::print_line(&format!("   {:>7.1} s {marker} {message}", self.recorder.elapsed().as_secs_f64()));
+        self.recorder.record(EntryKind::Fault { what: message, counts });
+    }
+
+    /// Waits for `more` further acks, over all regions.
+    ///
+    /// # Errors
+    /// Fails after one minute.
+    pub fn wait_acks(&self, more: u64) -> Result<(), ChaosError> {
+        let (target, deadline) = (self.recorder.acks() + more, Instant::now() + Duration::from_secs(60));
+        while self.recorder.acks() < target {
+            if Instant::now() > deadline {
+                return Err(ChaosError::violation(format!(
+                    "{more} more acknowledgements do not come within a minute"
+                )));
+            }
+            // Poll rapidly, so that the caller's next action closely follows an ack.
+            std::thread::sleep(Duration::from_micros(200));
+        }
+        Ok(())
+    }
+
+    /// Counts the acks of the region's SDK publisher.
+    pub fn region_acks(&self, region: &str) -> u64 {
+        let prefix = format!("{region}/0/");
+        self.recorder.count(|kind| matches!(kind, EntryKind::Ack { id, .. } if id.starts_with(&prefix)))
+    }
+
+    /// Waits for `more` further acks of the region's SDK publisher.
+    ///
+    /// # Errors
+    /// Fails on timeout.
+    pub fn wait_region_acks(&self, region: &str, more: u64, timeout: Duration) -> Result<(), ChaosError> {
+        let (target, deadline) = (self.region_acks(region) + more, Instant::now() + timeout);
+        while self.region_acks(region) < target {
+            if Instant::now() > deadline {
+                return Err(ChaosError::violation(format!("{region} acknowledges nothing more within {timeout:?}")));
+            }
+            std::thread::sleep(Duration::from_millis(50));
+        }
+        Ok(())
+    }
+
+    /// Sleeps for a random time of up to `max_ms` milliseconds.
+    pub fn sleep_random(&mut self, max_ms: u64) {
+        std::thread::sleep(Duration::from_millis(self.rng.random_range(0..=max_ms)));
+    }
+
+    /// Starts the given nodes and waits until all nodes are ready.
+    ///
+    /// # Errors
+    /// Fails if a node does not start.
+    pub fn restart(&mut self, indices: &[usize]) -> Result<(), ChaosError> {
+        for index in indices {
+            self.cluster.launch(*index)?;
+        }
+        self.cluster.wait_all_ready()
+    }
+
+    /// Checks that every region still has each lane from offset 0. Reading would not reveal a loss, because missing
+    /// events are fetched from another region.
+    ///
+    /// # Errors
+    /// Fails if a region has deleted events or does not respond.
+    pub(super) fn check_nothing_trimmed(&self) -> Result<(), ChaosError> {
+        for region in 1..=self.region_count() {
+            let endpoints = self.cluster.endpoints(region);
+            let retention = self.cluster.clients.run(async move {
+                let admin = crate::cluster::client(endpoints, Duration::from_secs(60))?.admin();
+                admin.retention(STREAM, None).await.context("what a region keeps")
+            })??;
+            if retention.lanes.is_empty() {
+                return Err(ChaosError::tool(format!("{} knows no lanes", retention.region)));
+            }
+            if let Some(lane) = retention.lanes.iter().find(|lane| lane.first > 0) {
+                return Err(ChaosError::violation(format!("{} has dropped events: {lane:?}", retention.region)));
+            }
+        }
+        Ok(())
+    }
+
+    /// Creates another stream in the background, through the region of the node at `index`.
+    ///
+    /// # Errors
+    /// Fails if the cluster has shut down.
+    pub fn spawn_create_stream(&self, index: usize, name: &str) -> Result<(), ChaosError> {
+        let (endpoints, name) = (self.cluster.endpoints(self.cluster.node(index).location().0), name.to_owned());
+        let work = async move {
+            let settings = StreamSettings { partitions: 1, ..StreamSettings::default() };
+            if let Ok(client) = crate::cluster::client(endpoints, Duration::from_secs(30)) {
+                // The result does not matter.
+                let _ = client.admin().create_stream(&name, settings).await;
+            }
+        };
+        self.cluster.clients.spawn(work).map(drop)
+    }
+
+    /// Stops the publishers, waits for all nodes to agree, reads the final state and checks the invariants.
+    fn evaluate(&mut self) -> ScenarioResult {
+        for publisher in std::mem::take(&mut self.publishers) {
+            publisher.stop(&self.cluster)?;
+        }
+        for probe in std::mem::take(&mut self.read_probes) {
+            probe.stop(&self.cluster)?;
+        }
+        let final_state = read_final_state(&self.cluster, STREAM, AGREEMENT_TIMEOUT)?;
+        let events =
+            final_state.regions.values().flat_map(|lanes| lanes.values().map(Vec::len)).sum::<usize>() as u64;
+        let mut evidence = Evidence {
+            entries: self.recorder.entries()?,
+            final_state,
+            errors_allowed: self.errors_allowed,
+            accepted_losses: self.accepted_losses.clone(),
+        };
+        // Wait for the consumers to catch up, because their invariant covers only events that they received.
+        let deadline = Instant::now() + CONSUME_TIMEOUT;
+        while evidence.consumed_count() < events && Instant::now() < deadline {
+            std::thread::sleep(POLL_INTERVAL);
+            evidence.entries = self.recorder.entries()?;
+        }
+        for consumer in std::mem::take(&mut self.consumers) {
+            consumer.stop(&self.cluster)?;
+        }
+        evidence.entries = self.recorder.entries()?;
+        let (mut verdict, consumed) = (evidence.evaluate(), evidence.consumed_count());
+        if verdict.reads == 0 {
+            verdict.breaches.push("no node ever said where the stream ends".to_owned());
+        }
+        if consumed < events {
+            verdict.breaches.push(format!("consumers were given {consumed} of {events} events"));
+        }
+        Ok(verdict)
+    }
+}
+
+fn create_stream(cluster: &LiveCluster) -> Result<(), ChaosError> {
+    let endpoints: Vec<Vec<String>> =
+        (1..).zip(cluster.regions()).map(|(number, _)| cluster.endpoints(number)).collect();
+    cluster.clients.run(async move {
+        for (index, endpoints) in endpoints.into_iter().enumerate() {
+            let admin = crate::cluster::client(endpoints, Duration::from_secs(60))?.admin();
+            if index == 0 {
+                let settings = StreamSettings { partitions: PARTITIONS, ..StreamSettings::default() };
+                admin.create_stream(STREAM, settings).await.context("creating the stream")?;
+            }
+            let deadline = Instant::now() + Duration::from_secs(30);
+            while let Err(error) = admin.get_stream(STREAM).await {
+                if Instant::now() > deadline {
+                    return Err(ChaosError::violation(format!("the stream is not known everywhere: {error}")));
+                }
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        }
+        Ok(())
+    })?
+}

@@ -1,0 +1,29 @@
+//! Checks invariant 4: mirrors and consumers see only frames that are committed in their origin.
+
+use meridian_storage::Frame;
+use meridian_types::NodeId;
+
+use super::reference::ReferenceLog;
+
+/// Checks frames that `node` sends to a mirror or consumer.
+pub fn check_sent(reference: &ReferenceLog, node: NodeId, recipient: &str, frames: &[Frame]) -> Result<(), String> {
+    for frame in frames {
+        // Deleted frames are sent as a checkpoint, which carries the chain hash of the last one.
+        let (shard, seq) = (frame.header.shard_id(), frame.header.last_seq());
+        match reference.chain(shard, seq) {
+            Some(chain) if chain == frame.header.chain => {}
+            Some(_) => {
+                return Err(format!(
+                    "node {node} shows {recipient} another frame {seq} of shard {shard} than is committed"
+                ));
+            }
+            None => {
+                return Err(format!(
+                    "node {node} shows {recipient} frame {seq} of shard {shard}, which is committed up to {}",
+                    reference.end(shard)
+                ));
+            }
+        }
+    }
+    Ok(())
+}

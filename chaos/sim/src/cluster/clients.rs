@@ -1,0 +1,469 @@
+//! Simulated clients: producers that retry, consumers that resume from their cursors on any node, and linearizable
+//! readers.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+use meridian_batch::{BatchBuilder, Codec, Event as BatchEvent, Producer, Sequence};
+use meridian_metadata::catalog::has_recovered;
+use meridian_shard::{Ack, Input, Publish, Rejection, RequestId, past_producer};
+use meridian_types::mutant::{self, Mutant};
+use meridian_types::{
+    Incarnation, Lane, NodeId, Origin, Partition, ProducerEpoch, ProducerId, ShardId, StreamId, TenantId,
+    shard_of,
+};
+use rand::RngExt as _;
+use rand::rngs::Xoshiro256PlusPlus as Rng;
+
+use super::{ProcessId, Event, SimCluster, rows, observe};
+use crate::check::{Invariant, committed_visible, incarnations};
+use crate::host::PendingRequest;
+use crate::swarm::SwarmConfig;
+
+const STREAM: StreamId = StreamId(1);
+/// Time for which a client waits for a response.
+const REQUEST_TIMEOUT_US: u64 = 400_000;
+
+/// A batch that has not been acknowledged yet.
+#[derive(Clone)]
+struct PendingBatch {
+    number: u64,
+    /// Position among the client's batches.
+    index: u64,
+    publish: Publish,
+    /// ID of the attempt in flight, if any.
+    attempt: Option<u64>,
+    bytes: usize,
+}
+
+/// A client that publishes to one partition.
+struct Client {
+    id: ProducerId,
+    epoch: ProducerEpoch,
+    region: usize,
+    partition: Partition,
+    next_sequence: i32,
+    batch_count: u64,
+    pending: VecDeque<PendingBatch>,
+    /// Arrival time of the client's last request, which keeps its requests in order.
+    last_arrival: u64,
+    retrying: bool,
+    /// Number of consecutive out-of-sequence or expired-producer rejections.
+    sequence_errors: u32,
+}
+
+/// The state of all simulated clients.
+pub struct Clients {
+    producers: Vec<Client>,
+    consumers: usize,
+    /// Batches of old producer epochs that may still arrive.
+    stale_retries: Vec<(usize, Publish)>,
+    last_batch_number: u64,
+    /// First acknowledgement of each batch.
+    first_acks: BTreeMap<u64, Ack>,
+}
+
+impl Clients {
+    pub fn new(swarm: &SwarmConfig, rng: &mut Rng) -> Self {
+        let producers = (0..swarm.producers)
+            .map(|n| {
+                let id = if rng.random_bool(0.8) { ProducerId(n as i64 + 1) } else { ProducerId::NONE };
+                Client {
+                    id,
+                    epoch: ProducerEpoch(0),
+                    region: rng.random_range(0..swarm.regions),
+                    partition: Partition(rng.random_range(0..swarm.partitions)),
+                    next_sequence: 0,
+                    batch_count: 0,
+                    pending: VecDeque::new(),
+                    last_arrival: 0,
+                    retrying: false,
+                    sequence_errors: 0,
+                }
+            })
+            .collect();
+        Self { producers, consumers: swarm.consumers, stale_retries: Vec::new(), last_batch_number: 0, first_acks: BTreeMap::new() }
+    }
+
+    /// Returns the region to which a client publishes.
+    pub fn region_of(&self, client: usize) -> usize {
+        self.producers[client].region
+    }
+
+    pub fn pending_count(&self) -> usize {
+        self.producers.iter().map(|client| client.pending.len()).sum()
+    }
+}
+
+impl SimCluster {
+    pub(super) fn run_operation(&mut self) {
+        if !self.faults_stopped {
+            let delay = 1 + self.random_up_to(2 * self.swarm.op_interval);
+            self.schedule_after(delay, Event::Operation);
+        }
+        let done = match self.rng.random_range(0..22) {
+            0..=11 => self.produce(),
+            12..=16 => self.consume(),
+            17 | 18 => self.linearizable_read(),
+            19 | 20 => rows::write_rows(self),
+            _ if self.chance(30) => self.bump_producer_epoch(),
+            _ => self.send_stale_retry(),
+        };
+        self.operations += u64::from(done.is_some());
+    }
+
+    fn shard(&self, region: usize, partition: Partition) -> ShardId {
+        self.origin_shard(self.origin(region), partition)
+    }
+
+    fn origin_shard(&self, origin: Origin, partition: Partition) -> ShardId {
+        ShardId { origin, no: shard_of(STREAM, partition, self.swarm.shards) }
+    }
+
+    fn produce(&mut self) -> Option<()> {
+        let client_index = self.rng.random_range(0..self.clients.producers.len());
+        let (events, bytes) = (self.rng.random_range(1..4u32), self.rng.random_range(0..300));
+        self.clients.last_batch_number += 1;
+        let number = self.clients.last_batch_number;
+        let client = &mut self.clients.producers[client_index];
+        // Like a Kafka client, limit how far a batch may run ahead of the oldest unacknowledged one.
+        let oldest = client.pending.front().map_or(client.batch_count, |batch| batch.index);
+        if client.batch_count - oldest >= self.swarm.max_in_flight as u64 {
+            return None;
+        }
+        let index = client.batch_count;
+        client.batch_count += 1;
+        let sequence = client.next_sequence;
+        let producer = client.id.is_some().then(|| Producer {
+            id: client.id,
+            epoch: client.epoch,
+            sequence: Sequence::new(sequence).expect("the sequence is in range"),
+        });
+        client.next_sequence += events as i32;
+        let publish = Publish {
+            request: RequestId(0),
+            tenant: TenantId::DEFAULT,
+            stream: STREAM,
+            partition: client.partition,
+            batch: build_batch(number, producer, events, bytes),
+            events,
+            producer,
+            partitioning: None,
+        };
+        client.pending.push_back(PendingBatch { number, index, publish, attempt: None, bytes });
+        self.coverage.hit("operation: publish");
+        self.send_pending(client_index);
+        Some(())
+    }
+
+    /// Starts a new epoch of a random producer. Retries from the old epoch may still arrive.
+    fn bump_producer_epoch(&mut self) -> Option<()> {
+        let client_index = self.rng.random_range(0..self.clients.producers.len());
+        let client = &mut self.clients.producers[client_index];
+        if !client.id.is_some() || client.epoch.0 > 20 {
+            return None;
+        }
+        client.epoch = ProducerEpoch(client.epoch.0 + 1);
+        client.next_sequence = 0;
+        let stale_retries: Vec<(usize, Publish)> = client.pending.drain(..).map(|batch| (client_index, batch.publish)).collect();
+        self.clients.stale_retries.extend(stale_retries);
+        self.coverage.hit("operation: producer renewed");
+        Some(())
+    }
+
+    /// Sends a delayed retry from an old producer epoch.
+    fn send_stale_retry(&mut self) -> Option<()> {
+        let stale_retries = self.clients.stale_retries.clone();
+        let (client, publish) = self.pick(&stale_retries)?;
+        let node = self.guess_leader(self.clients.producers[client].region, publish.partition)?;
+        self.coverage.hit("operation: retry of an old producer epoch");
+        let delay = self.random_up_to(self.swarm.max_lan_delay);
+        let publish = Box::new(publish);
+        self.schedule_after(delay, Event::Publish { node, client, ticket: 0, publish });
+        Some(())
+    }
+
+    /// Returns the leader according to a random node. Sometimes returns any node, to simulate stale client metadata.
+    fn guess_leader(&mut self, region: usize, partition: Partition) -> Option<NodeId> {
+        let ids: Vec<NodeId> =
+            self.nodes.values().filter(|node| node.region == region).map(|node| node.id).collect();
+        let queried = self.pick(&ids)?;
+        let shard = self.origin_shard(self.node_origin(queried), partition);
+        let leader = self.nodes.get(&queried)?.placement.shard(shard)?.elected.map(|elected| elected.node);
+        if self.chance(15) { self.pick(&ids) } else { leader.or(Some(queried)) }
+    }
+
+    /// Sends, in order, the client's batches that are not in flight.
+    pub(super) fn send_pending(&mut self, client_index: usize) {
+        let (region, partition) = (self.clients.producers[client_index].region, self.clients.producers[client_index].partition);
+        self.clients.producers[client_index].retrying = false;
+        let Some(node) = self.guess_leader(region, partition) else { return self.retry_later(client_index) };
+        let mut sent = Vec::new();
+        for batch in self.clients.producers[client_index].pending.iter_mut().filter(|batch| batch.attempt.is_none()) {
+            self.last_id += 1;
+            batch.attempt = Some(self.last_id);
+            sent.push((self.last_id, batch.number, batch.publish.clone()));
+        }
+        for (ticket, number, publish) in sent {
+            let delay = 100 + self.random_up_to(self.swarm.max_lan_delay);
+            let time = self.clients.producers[client_index].last_arrival.max(self.now + delay);
+            self.clients.producers[client_index].last_arrival = time;
+            let publish = Box::new(Publish { request: RequestId(number), ..publish });
+            self.schedule_at(time, Event::Publish { node, client: client_index, ticket: number, publish });
+            self.schedule_after(REQUEST_TIMEOUT_US, Event::TimedOut { client: client_index, ticket });
+        }
+    }
+
+    fn retry_later(&mut self, client_index: usize) {
+        if !std::mem::replace(&mut self.clients.producers[client_index].retrying, true) {
+            let delay = 10_000 + self.random_up_to(100_000);
+            self.schedule_after(delay, Event::SendPending(client_index));
+        }
+    }
+
+    pub(super) fn on_publish(&mut self, node: NodeId, client: usize, batch: u64, publish: Publish) {
+        let shard = self.origin_shard(self.node_origin(node), publish.partition);
+        let Some(pid) = self.running_process(node) else { return };
+        let recovered = self.has_recovered(pid, shard);
+        if !recovered {
+            self.coverage.hit("operation: held back, for the past is not recovered");
+        }
+        let Some(process) = self.process(pid) else { return };
+        let full = process.volume.is_full();
+        if full {
+            // Like the gateway, reject before assigning an offset. The client retries.
+            self.coverage.hit("operation: refused, the disk is full");
+        }
+        if full || !recovered || !self.process(pid).is_some_and(|process| process.hosts.contains_key(&shard)) {
+            let delay = self.random_up_to(self.swarm.max_lan_delay);
+            return self.schedule_after(delay, Event::PublishResponse { client, batch, response: Err(Rejection::NotLeader) });
+        }
+        let Some(process) = self.process(pid) else { return };
+        process.next_request += 1;
+        let request = RequestId(process.next_request);
+        let index = process.index.clone();
+        let Some(host) = process.hosts.get_mut(&shard) else { return };
+        let publish = Publish { request, ..publish };
+        if let Some(producer) = publish.producer
+            && host.replica.must_load_producer(publish.stream, publish.partition, producer.id)
+        {
+            let lane = Lane { stream: publish.stream, partition: publish.partition, origin: shard.origin };
+            let loaded = index
+                .producer(lane, producer.id)
+                .and_then(|state| Ok((state, past_producer(&index, lane, producer.id)?)))
+                .map(|(state, past)| (state, past.filter(|_| !mutant::is(Mutant::PastForgotten))));
+            match loaded {
+                Ok((state, past)) => {
+                    host.replica.load_producer(publish.stream, publish.partition, producer.id, state, past);
+                }
+                Err(error) => return self.record_result(Invariant::CoreAssertions, Err(error.to_string())),
+            }
+            self.coverage.hit("replica: producer loaded from the index");
+        }
+        if let Some(host) = self.process(pid).and_then(|process| process.hosts.get_mut(&shard)) {
+            let pending = PendingRequest::Publish { client, ticket: batch, publish: Box::new(publish.clone()) };
+            host.pending_requests.insert(request, pending);
+        }
+        self.step_replica(node, shard, Input::Publish(publish));
+    }
+
+    pub(super) fn on_publish_response(&mut self, client_index: usize, number: u64, response: Result<Ack, Rejection>) {
+        self.trace.line(self.now, format_args!("client {client_index} hears of batch {number}: {response:?}"));
+        let client = &mut self.clients.producers[client_index];
+        let Some(position) = client.pending.iter().position(|batch| batch.number == number) else { return };
+        match response {
+            Ok(ack) => {
+                client.pending.remove(position);
+                client.sequence_errors = 0;
+                let idempotent = client.id.is_some();
+                self.coverage.hit("operation: acknowledged");
+                let first = *self.clients.first_acks.entry(number).or_insert(ack);
+                if idempotent
+                    && (first.lane, first.base_offset, first.seq) != (ack.lane, ack.base_offset, ack.seq)
+                {
+                    let message = format!("batch {number} is acknowledged as {first:?} and as {ack:?}");
+                    self.record_result(Invariant::NoGapOrDuplicate, Err(message));
+                }
+            }
+            Err(reject) => {
+                if matches!(reject, Rejection::ProducerFenced { .. }) {
+                    let message = format!("batch {number} of the newest producer is refused: {reject}");
+                    return self.record_result(Invariant::NoGapOrDuplicate, Err(message));
+                }
+                for batch in &mut client.pending {
+                    batch.attempt = None;
+                }
+                // A restored region may have lost the producer's state, so pending batches restart in a new epoch.
+                let is_sequence_error = matches!(reject, Rejection::OutOfSequence { .. } | Rejection::ProducerExpired);
+                client.sequence_errors += u32::from(is_sequence_error && position == 0);
+                if client.sequence_errors > 3
+                    && self.groups[self.current_groups[self.clients.producers[client_index].region]].origin.incarnation.0 > 1
+                {
+                    self.check_unknown_producer(client_index);
+                    self.reset_sequences(client_index);
+                }
+                self.retry_later(client_index);
+            }
+        }
+    }
+
+    fn check_unknown_producer(&mut self, client_index: usize) {
+        let client = &self.clients.producers[client_index];
+        let Some(producer) = client.pending.front().and_then(|batch| batch.publish.producer) else { return };
+        let current = self.origin(client.region);
+        let previous = Incarnation(current.incarnation.0.saturating_sub(1));
+        let shard = self.origin_shard(Origin { incarnation: previous, ..current }, client.partition);
+        let reported = self.past.reported.get(&shard).copied().unwrap_or_default();
+        let result = incarnations::check_unknown_producer(&self.checkers.reference, shard, reported, producer);
+        self.record_result(Invariant::NoGapOrDuplicate, result);
+    }
+
+    /// Starts a new producer epoch and rebuilds the pending batches for it.
+    fn reset_sequences(&mut self, client_index: usize) {
+        self.coverage.hit("operation: a producer begins anew, for its region has lost what it wrote");
+        let clients = &mut self.clients;
+        let client = &mut clients.producers[client_index];
+        client.sequence_errors = 0;
+        client.epoch = ProducerEpoch(client.epoch.0 + 1);
+        client.next_sequence = 0;
+        for pending in &mut client.pending {
+            clients.last_batch_number += 1;
+            let sequence = Sequence::new(client.next_sequence).expect("the sequence is in range");
+            let producer =
+                client.id.is_some().then_some(Producer { id: client.id, epoch: client.epoch, sequence });
+            let events = pending.publish.events;
+            client.next_sequence += events as i32;
+            let rebuilt = build_batch(clients.last_batch_number, producer, events, pending.bytes);
+            clients.stale_retries.push((client_index, pending.publish.clone()));
+            (pending.publish.batch, pending.publish.producer) = (rebuilt, producer);
+            (pending.number, pending.attempt) = (clients.last_batch_number, None);
+        }
+    }
+
+    /// Returns whether the node has recovered the shard's past incarnations, using the production check.
+    fn has_recovered(&mut self, pid: ProcessId, shard: ShardId) -> bool {
+        let region = self.nodes.get(&pid.node).and_then(|node| node.catalog.region(shard.origin.region));
+        let past_shards = region.map(|region| region.recovery_targets(shard)).unwrap_or_default();
+        let Some(process) = self.process(pid) else { return false };
+        let applied = |shard| Some(process.hosts.get(&shard)?.replica.marks().applied);
+        has_recovered(&past_shards, applied) || mutant::is(Mutant::PublishesTooEarly)
+    }
+
+    pub(super) fn on_timeout(&mut self, client_index: usize, ticket: u64) {
+        let client = &mut self.clients.producers[client_index];
+        if client.pending.iter().any(|batch| batch.attempt == Some(ticket)) {
+            for batch in &mut client.pending {
+                batch.attempt = None;
+            }
+            self.coverage.hit("operation: timed out");
+            self.retry_later(client_index);
+        }
+    }
+
+    /// Reads from a random consumer's cursor on any node of any region.
+    fn consume(&mut self) -> Option<()> {
+        let consumer = self.rng.random_range(0..self.clients.consumers);
+        let region = self.rng.random_range(0..self.swarm.regions);
+        let partition = Partition(self.rng.random_range(0..self.swarm.partitions));
+        let Origin { region: id, incarnation } = self.origin(region);
+        let incarnation = Incarnation(self.rng.random_range(1..=incarnation.0));
+        let origin = Origin { region: id, incarnation };
+        let lane = Lane { stream: STREAM, partition, origin };
+        let running: Vec<NodeId> = self.nodes.values().filter(|node| node.is_up()).map(|node| node.id).collect();
+        let pid = self.pick(&running).and_then(|id| self.running_process(id))?;
+        let (cursor, shard) = (self.checkers.cursors.position(consumer, lane), self.origin_shard(origin, partition));
+        let process = self.process(pid)?;
+        let read = match process.reader.lane_frames(lane, cursor, 3_000) {
+            Ok(read) => read,
+            Err(_) if process.reader.quarantine().counts(shard).0 > 0 => {
+                self.coverage.hit("operation: a damaged frame is not served");
+                return Some(());
+            }
+            Err(error) => {
+                let message = format!("node {} cannot read {lane} from {cursor}: {error}", pid.node);
+                self.record_result(Invariant::RecoveryMatchesDisk, Err(message));
+                return None;
+            }
+        };
+        let (mut frames, mut end) = (read.frames, read.end);
+        if mutant::is(Mutant::UncommittedLeaves)
+            && let Some(host) = process.hosts.get(&shard)
+        {
+            let from = frames.last().map_or(cursor, |frame| frame.header.next_offset());
+            let all = host.log.iter().filter(|frame| frame.header.events > 0 && frame.header.lane() == lane);
+            frames.extend(all.filter(|frame| frame.header.base_offset >= from).cloned());
+            end = frames.last().map_or(end, |frame| frame.header.next_offset());
+        }
+        // Like a production read, stop at a gap left by deleted events. The next read reports it.
+        let gap = frames.windows(2).position(|pair| pair[0].header.next_offset() != pair[1].header.base_offset);
+        frames.truncate(gap.map_or(frames.len(), |pid| pid + 1));
+        let lane_start = process.reader.lane(lane).ok().flatten().map_or(cursor, |state| state.start);
+        let first = frames.first().map_or(lane_start, |frame| frame.header.base_offset);
+        if first > cursor && !mutant::is(Mutant::GapNotTold) {
+            self.coverage.hit("operation: a consumer is told what is not kept");
+            self.checkers.cursors.skip_gap(consumer, lane, first);
+            let result = self.checkers.retention.check_gap("a consumer", lane, cursor, first);
+            self.record_result(Invariant::Retention, result);
+        }
+        self.coverage.hit("operation: consume");
+        let result = committed_visible::check_sent(&self.checkers.reference, pid.node, "a consumer", &frames);
+        self.record_result(Invariant::OnlyCommittedVisible, result);
+        let result = self.checkers.cursors.check_delivery(consumer, lane, &frames, end);
+        self.record_result(Invariant::NoCursorAhead, result);
+        Some(())
+    }
+
+    /// Picks a random origin shard and a process that believes it leads that shard.
+    pub(super) fn random_leader(&mut self) -> Option<(ProcessId, ShardId)> {
+        let region = self.rng.random_range(0..self.swarm.regions);
+        let partition = Partition(self.rng.random_range(0..self.swarm.partitions));
+        let shard = self.shard(region, partition);
+        let ids: Vec<NodeId> =
+            self.nodes.values().filter(|node| node.region == region).map(|node| node.id).collect();
+        let leads = |id: &&NodeId| {
+            let process = self.nodes.get(id).and_then(|node| node.process.as_ref());
+            process
+                .and_then(|process| process.hosts.get(&shard))
+                .is_some_and(|host| host.replica.leader_epoch().is_some())
+        };
+        let leaders: Vec<NodeId> = ids.iter().filter(leads).copied().collect();
+        let pid = self.pick(&leaders).and_then(|id| self.running_process(id))?;
+        Some((pid, shard))
+    }
+
+    fn linearizable_read(&mut self) -> Option<()> {
+        let (pid, shard) = self.random_leader()?;
+        let acknowledged = self.checkers.durable_ack.highest(shard);
+        let process = self.process(pid)?;
+        process.next_request += 1;
+        let request = RequestId(process.next_request);
+        if let Some(host) = process.hosts.get_mut(&shard) {
+            host.pending_requests.insert(request, PendingRequest::Read { acknowledged });
+        }
+        self.coverage.hit("operation: linearizable read");
+        let host = self.process(pid).and_then(|process| process.hosts.get(&shard));
+        if let Some(host) = host.filter(|host| mutant::is(Mutant::StaleRead) && host.replica.is_ready()) {
+            let committed = host.replica.marks().committed;
+            observe::on_readable(self, pid, shard, request, committed);
+            return Some(());
+        }
+        self.step_replica(pid.node, shard, Input::Read { request });
+        Some(())
+    }
+}
+
+/// Builds a batch whose contents derive from `number`.
+fn build_batch(number: u64, producer: Option<Producer>, events: u32, bytes: usize) -> Bytes {
+    let mut builder = BatchBuilder::new(Codec::None);
+    if let Some(producer) = producer {
+        builder = builder.with_producer(producer);
+    }
+    for i in 0..events {
+        let mut value = format!("{number} {i} ").into_bytes();
+        value.resize(value.len() + bytes, b'.');
+        builder
+            .push(&BatchEvent { value: Some(Bytes::from(value)), ..BatchEvent::default() })
+            .expect("the event fits in a batch");
+    }
+    builder.build().expect("the batch is valid")
+}

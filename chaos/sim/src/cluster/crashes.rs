@@ -1,0 +1,205 @@
+//! Simulates process crashes and power loss, and checks the recovered state on restart.
+
+use std::collections::BTreeMap;
+
+use meridian_mirror::Connections;
+use meridian_shard::Input;
+use meridian_storage::{PowerLoss, VolumeError};
+use meridian_types::{NodeId, ShardId};
+use rand::RngExt as _;
+
+use super::{ProcessId, Event, SimCluster, rows, labels, restore};
+use crate::check::stored::{self, StoredLog};
+use crate::check::{Invariant, doubt};
+use crate::node::MirrorLink;
+
+impl SimCluster {
+    /// Kills a node's process. With `power_loss`, unsynced writes may also be lost.
+    pub(super) fn crash(&mut self, id: NodeId, power_loss: bool) {
+        let downtime = 10_000 + self.random_up_to(self.swarm.max_downtime);
+        self.crash_for(id, power_loss, downtime);
+    }
+
+    /// Like `crash`, but restarts the node after `downtime` µs.
+    pub(super) fn crash_for(&mut self, id: NodeId, power_loss: bool, downtime: u64) {
+        let crash_mid_round = self.rng.random_bool(0.5);
+        let ops = self.rng.random_range(1..4);
+        let loss = [PowerLoss::KeepNone, PowerLoss::KeepAll, PowerLoss::KeepRandom, PowerLoss::KeepRandom]
+            [self.rng.random_range(0..4)];
+        let Some(node) = self.nodes.get_mut(&id) else { return };
+        let Some(mut process) = node.process.take() else { return };
+        node.frozen_until = 0;
+        node.last_synced_round = process.volume.next_round() - 1;
+        node.in_flight = node.stored.clone();
+        let direct_write = process.direct_write.take();
+        let round = direct_write.map_or_else(|| process.queue.round().to_vec(), |entry| vec![entry]);
+        for entry in &round {
+            node.in_flight.entry(entry.shard()).or_default().apply(entry, &self.checkers.reference);
+        }
+        if crash_mid_round && !round.is_empty() && !node.disk.crashed() {
+            // Crash during the write or the sync.
+            node.disk.crash_at(node.disk.ops() + ops);
+            let _ = process.volume.write_round(&round);
+            self.coverage.hit("fault: crash in the middle of a round");
+        }
+        drop(process);
+        node.kv.crash();
+        if power_loss {
+            node.disk.lose_power(loss);
+        } else {
+            node.disk.kill();
+        }
+        self.coverage.hit(if power_loss { "fault: power lost" } else { "fault: process killed" });
+        self.trace.line(self.now, format_args!("{id} ends{}", if power_loss { ", its power gone" } else { "" }));
+        let peers: Vec<NodeId> = self.nodes.keys().copied().filter(|peer| *peer != id).collect();
+        for peer in peers {
+            self.reset_connection(id, peer);
+        }
+        self.close_links_of(id);
+        self.end_leaderships_of(id);
+        self.schedule_after(downtime, Event::Start(id));
+    }
+
+    /// Moves a starting node to the placement group of its region's origin, according to its own catalog.
+    fn join_current_group(&mut self, id: NodeId) {
+        let Some(origin) = self.catalog_origin(id) else { return };
+        let Some(group) = self.groups.iter().position(|group| group.origin == origin) else { return };
+        if let Some(node) = self.nodes.get_mut(&id).filter(|node| !node.is_up() && node.group != group) {
+            (node.origin, node.group) = (origin, group);
+            (node.placement, node.placement_applied) = Default::default();
+        }
+    }
+
+    pub(super) fn start_node(&mut self, id: NodeId) {
+        let (config, generation) = (self.volume_config(), self.next_id());
+        let crash_at_startup = !self.faults_stopped && self.now > 0 && self.chance(8);
+        let ops = self.rng.random_range(1..8);
+        let regions = self.swarm.regions;
+        self.join_current_group(id);
+        let hosted = self.hosted_shards(id);
+        let Some(node) = self.nodes.get_mut(&id) else { return };
+        if node.is_up() {
+            return;
+        }
+        let origin = node.origin;
+        if crash_at_startup {
+            node.disk.crash_at(node.disk.ops() + ops);
+        }
+        let report = match node.start(generation, config, &hosted, &self.checkers) {
+            Ok(report) => report,
+            Err(_) if node.disk.crashed() => {
+                node.process = None;
+                node.kv.crash();
+                node.disk.lose_power(PowerLoss::KeepRandom);
+                self.coverage.hit("fault: crash while it starts");
+                return self.schedule_after(20_000, Event::Start(id));
+            }
+            Err(error) if node.disk_full && error == VolumeError::NoSpace.to_string() => {
+                node.process = None;
+                self.coverage.hit("disk: no room to start");
+                return self.schedule_after(200_000, Event::Start(id));
+            }
+            Err(error) => {
+                return self.record_result(Invariant::RecoveryMatchesDisk, Err(format!("node {id} does not start: {error}")));
+            }
+        };
+        let damaged = !report.recovered.damage.is_empty();
+        let Some(process) = &mut node.process else { return };
+        let (mut recovery_result, mut doubt_result, mut survived) = (Ok(()), Ok(()), Vec::new());
+        let mut shards: Vec<ShardId> =
+            process.hosts.keys().copied().chain(node.in_flight.keys().copied()).collect();
+        shards.sort_unstable();
+        shards.dedup();
+        let empty_log = StoredLog::default();
+        for shard in shards {
+            let host = process.hosts.get(&shard);
+            let frames = host.map(|host| host.log.clone()).unwrap_or_default();
+            let doubt_from = host.and_then(|host| host.replica.doubt_from());
+            let mut promised =
+                report.recovered.promises.get(&shard).map(|promise| promise.epoch).unwrap_or_default();
+            if let Some(host) = host.filter(|_| node.bits_flipped) {
+                promised = host.replica.promised();
+            }
+            let synced = node.stored.get(&shard).unwrap_or(&empty_log);
+            let in_flight = node.in_flight.get(&shard).unwrap_or(synced);
+            let applied_mark = report.recovered.shards.get(&shard).map(|state| state.applied).unwrap_or_default();
+            let before_damage = synced.before_damage.clone();
+            let mut log = StoredLog { promised, applied: applied_mark,  doubt_from, before_damage,  frames };
+            if host.is_some_and(|host| host.is_past) {
+                // Unapplied frames of a past incarnation are always discarded.
+                let applied = host.map(|host| host.replica.marks().applied).unwrap_or_default();
+                recovery_result = recovery_result.and(stored::check_past_recovery(id, shard, synced, in_flight, &log.frames, applied));
+                survived.push((shard, log.last()));
+                log.before_damage.clear();
+            } else if node.bits_flipped {
+                let applied = host.map(|host| host.replica.marks().applied).unwrap_or_default();
+                let promise_unknown = host.is_some_and(|host| host.replica.awaits_latest_epoch());
+                let state = doubt::RecoveredState { frames: &log.frames, promised, doubt_from, promise_unknown, applied };
+                doubt_result = doubt_result.and(doubt::check_recovery(id, shard, synced, in_flight, state));
+                if doubt_from.is_some() || promise_unknown {
+                    log.before_damage.push(StoredLog { before_damage: Vec::new(), ..synced.clone() });
+                }
+            } else {
+                recovery_result = recovery_result.and(stored::check_recovery(id, shard, synced, in_flight, &log.frames, promised));
+            }
+            node.stored.insert(shard, log);
+        }
+        node.in_flight = node.stored.clone();
+        for other in (0..regions).filter(|other| *other != node.region) {
+            let core = Connections::new(Self::link_config(self.swarm.credit_bytes, origin), id);
+            let link = MirrorLink { core, open: BTreeMap::new(), opening: BTreeMap::new(), attempts: 0 };
+            process.links.insert(other, link);
+        }
+        let boot = process.boot;
+        if damaged && !node.bits_flipped {
+            recovery_result = recovery_result.and(Err(format!("node {id} finds damage: {:?}", report.recovered.damage)));
+        }
+        self.coverage.add("disk: frame replayed", report.replayed);
+        self.coverage.add("disk: file passed at a start", report.recovered.files_skipped as u64);
+        for damage in &report.recovered.damage {
+            self.trace.line(self.now, format_args!("{id} finds {damage:?}"));
+            self.coverage.hit(labels::damage(damage));
+        }
+        if report.recovered.torn_tail.is_some() {
+            self.coverage.hit("disk: torn round");
+        }
+        self.trace.line(self.now, format_args!("{id} starts, boot {boot}, {} replayed", report.replayed));
+        self.record_result(Invariant::RecoveryMatchesDisk, recovery_result);
+        self.record_result(Invariant::DoubtUntilRepaired, doubt_result);
+        for (shard, applied) in survived {
+            restore::record_survived(self, shard, applied);
+        }
+        let pid = ProcessId { node: id, generation };
+        let shards: Vec<ShardId> =
+            self.process(pid).map(|p| p.hosts.keys().copied().collect()).unwrap_or_default();
+        for shard in shards {
+            rows::check_rows(self, pid, shard);
+            let process = self.process(pid);
+            let recovered_applied = process.and_then(|process| Some(process.hosts.get(&shard)?.recovered_applied));
+            self.step_replica(id, shard, Input::RecoveredAppliedMark(recovered_applied.unwrap_or_default()));
+            self.schedule_report(pid, shard);
+        }
+        let delay = self.random_up_to(self.swarm.index_flush_interval);
+        self.schedule_after(delay, Event::FlushIndex(pid));
+        let delay = self.random_up_to(100_000);
+        self.schedule_after(delay, Event::Heartbeat(pid));
+        self.schedule_after(delay, Event::ApplyPlacement(id));
+        self.schedule_after(delay, Event::Repair(pid));
+        self.schedule_after(delay, Event::ApplyCatalog(id));
+        if let Some(interval) = self.retention.as_ref().map(|retention| retention.interval) {
+            let delay = self.random_up_to(interval);
+            self.schedule_after(delay, Event::RunRetention(pid));
+        }
+        if regions > 1 {
+            self.schedule_after(delay, Event::LinkTick(pid));
+            for other in (0..regions).filter(|other| *other != Self::region_of(id)) {
+                self.schedule_after(delay, Event::LinkConnect(pid, other));
+            }
+        }
+        let peers: Vec<NodeId> = self.nodes.keys().copied().filter(|peer| *peer != id).collect();
+        for peer in peers {
+            self.reset_connection(id, peer);
+        }
+        self.load_placement(id);
+    }
+}

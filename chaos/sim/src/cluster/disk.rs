@@ -1,0 +1,199 @@
+//! Simulates the volume writer's rounds and index flushes.
+
+use meridian_shard::{Input, LogPoint};
+use meridian_storage::{Entry, WriteError};
+use meridian_types::{NodeId, ShardId};
+use rand::RngExt as _;
+
+use super::{ProcessId, Event, SimCluster, retention};
+use crate::check::{Invariant, doubt, stored};
+use crate::write_queue::Completion;
+
+impl SimCluster {
+    /// Schedules a round if writes are queued and none is in progress.
+    pub(super) fn wake_writer(&mut self, pid: ProcessId) {
+        let Some(process) = self.process(pid) else { return };
+        if process.queue.is_idle() || process.queue.is_writing() || process.round_scheduled {
+            return;
+        }
+        process.round_scheduled = true;
+        let delay = self.random_up_to(self.swarm.max_sync_delay / 4);
+        self.schedule_after(delay, Event::StartRound(pid));
+    }
+
+    pub(super) fn start_round(&mut self, pid: ProcessId) {
+        let max = self.swarm.max_round_bytes;
+        let Some(process) = self.process(pid) else { return };
+        process.round_scheduled = false;
+        if !process.queue.is_writing() && process.queue.start_round(max) {
+            let slow = self.chance(3);
+            let delay = self.random_up_to(self.swarm.max_sync_delay * if slow { 8 } else { 1 });
+            self.schedule_after(delay, Event::FinishRound(pid));
+        }
+    }
+
+    pub(super) fn finish_round(&mut self, pid: ProcessId) {
+        let Some(node) = self.nodes.get_mut(&pid.node) else { return };
+        let Some(process) = node.process.as_mut().filter(|process| process.generation == pid.generation) else { return };
+        let round = process.queue.round().to_vec();
+        let written = if round.is_empty() { Ok(Vec::new()) } else { process.volume.write_round(&round) };
+        let locations = match written {
+            Ok(locations) => locations,
+            // The injected crash may hit during the cleanup after a full disk.
+            Err(_) if node.disk.crashed() => return self.crash(pid.node, true),
+            Err(WriteError::Fatal(_)) => {
+                // Only an injected fault fails here. A failed fsync stops the process.
+                self.coverage.hit("fault: the disk fails");
+                return self.crash(pid.node, true);
+            }
+            Err(WriteError::NoSpace) if node.disk_full => {
+                // The writer retries until there is space.
+                self.coverage.hit("disk: a round waits for room");
+                return self.schedule_after(100_000, Event::FinishRound(pid));
+            }
+            Err(error) => {
+                return self.record_result(
+                    Invariant::RecoveryMatchesDisk,
+                    Err(format!("node {}: the volume takes nothing: {error}", pid.node)),
+                );
+            }
+        };
+        self.coverage.hit("disk: round");
+        let mut doubt_result = Ok(());
+        for entry in &round {
+            let log = node.stored.entry(entry.shard()).or_default();
+            if let Entry::Doubt { shard, from: None } = entry
+                && shard.origin == node.origin
+            {
+                self.coverage.hit("disk: a doubt is over");
+                doubt_result = doubt_result.and(doubt::check_resolved(pid.node, *shard, log, &self.checkers.reference));
+            }
+            log.apply(entry, &self.checkers.reference);
+        }
+        let skipped = process.queue.skipped;
+        let complete = process.queue.finish_round(locations);
+        let mut idle_result = Ok(());
+        for entry in &round {
+            let shard = entry.shard();
+            if let Some(host) = process.hosts.get(&shard)
+                && host.to_submit.is_empty()
+                && process.queue.is_idle_for(shard)
+                && let Some(log) = node.stored.get(&shard)
+            {
+                idle_result = idle_result.and(stored::check_idle(pid.node, shard, log, &host.log));
+            }
+        }
+        self.coverage.add("disk: frame skipped that was truncated in the queue", skipped);
+        if let Some(process) = self.process(pid) {
+            process.queue.skipped = 0;
+        }
+        self.trace.line(self.now, format_args!("{} synced a round of {}", pid.node, round.len()));
+        self.record_result(Invariant::RecoveryMatchesDisk, idle_result);
+        self.record_result(Invariant::DoubtUntilRepaired, doubt_result);
+        for (shard, completion) in complete {
+            let delay = self.rng.random_range(0..200);
+            let earliest = self.now + delay;
+            let Some(process) = self.process(pid) else { return };
+            let time = process.synced_at.max(earliest);
+            process.synced_at = time;
+            self.schedule_at(time, Event::Synced(pid, shard, completion));
+        }
+        self.wake_writer(pid);
+    }
+
+    /// Delivers a completed submission to its shard, as the shard task does.
+    pub(super) fn on_synced(&mut self, pid: ProcessId, shard: ShardId, completion: Completion) {
+        if let Completion::Settled(locations) = completion {
+            return retention::on_frames_rewritten(self, pid, shard, &locations);
+        }
+        let Some(process) = self.process(pid) else { return };
+        let Some(host) = process.hosts.get_mut(&shard) else { return };
+        let input = match completion {
+            Completion::Promise(epoch) => Some(Input::Promised { epoch }),
+            Completion::Doubt(from) => from.is_none().then_some(Input::DoubtCleared),
+            Completion::Truncation(LogPoint { seq, chain, .. }) => Some(Input::Flushed { seq, chain }),
+            Completion::Discarded | Completion::Settled(_) => None,
+            Completion::Repaired(proven, locations) => {
+                let stored = process.reader.record_repaired(&proven, locations);
+                if let Err(error) = stored {
+                    self.record_result(Invariant::CoreAssertions, Err(error.to_string()));
+                }
+                return;
+            }
+            Completion::Frames(locations) => {
+                let first = host.unapplied.front().map(|frame| frame.effects.header.seq);
+                let mut last = None;
+                for (point, location) in locations {
+                    let index = first.and_then(|first| point.seq.0.checked_sub(first.0));
+                    if let Some(frame) = index.and_then(|index| host.unapplied.get_mut(index as usize))
+                        && frame.effects.header.chain == point.chain
+                    {
+                        frame.effects.location = location;
+                        frame.flushed = true;
+                        last = Some(point);
+                    }
+                }
+                last.map(|LogPoint { seq, chain, .. }| Input::Flushed { seq, chain })
+            }
+        };
+        if let Some(input) = input {
+            self.step_replica(pid.node, shard, input);
+        }
+    }
+
+    pub(super) fn flush_index(&mut self, pid: ProcessId) {
+        let idle = self.chance(30);
+        if !self.make_index_durable(pid) {
+            return;
+        }
+        let Some(process) = self.process(pid) else { return };
+        if idle && process.queue.is_idle() && process.volume.write_idle_round().is_err() {
+            return self.crash(pid.node, true);
+        }
+        self.coverage.hit("disk: index flushed");
+        self.preallocate(pid);
+        let delay = self.swarm.index_flush_interval / 2 + self.random_up_to(self.swarm.index_flush_interval);
+        self.schedule_after(delay, Event::FlushIndex(pid));
+    }
+
+    /// Saves the volume's replay point in the index and flushes the index. Returns whether that succeeded.
+    pub(super) fn make_index_durable(&mut self, pid: ProcessId) -> bool {
+        let Some(process) = self.process(pid) else { return false };
+        let is_damaged = !process.reader.quarantine().first_per_shard().is_empty();
+        let saved = process.volume.replay_points().save_to(&process.index, is_damaged);
+        let flushed = saved.and_then(|()| process.index.flush());
+        let is_durable = flushed.is_ok();
+        self.record_result(Invariant::CoreAssertions, flushed.map_err(|error| error.to_string()));
+        is_durable
+    }
+
+    /// Preallocates volume files, as the production background thread does.
+    fn preallocate(&mut self, pid: ProcessId) {
+        let Some(process) = self.process(pid) else { return };
+        let prepared = process.volume.fill_pool();
+        let crashed = self.nodes.get(&pid.node).is_some_and(|node| node.disk.crashed());
+        match prepared {
+            Ok(()) => {}
+            Err(WriteError::NoSpace) if !crashed => self.coverage.hit("disk: no room for a file ahead"),
+            Err(_) => self.crash(pid.node, true),
+        }
+    }
+
+    /// Ends a disk-full fault.
+    pub(super) fn free_disk_space(&mut self, id: NodeId) {
+        let Some(node) = self.nodes.get_mut(&id) else { return };
+        node.disk_full = false;
+        node.disk.set_capacity(u64::MAX);
+        if let Some(pid) = self.running_process(id) {
+            self.preallocate(pid);
+        }
+    }
+
+    /// Returns the last seq of `shard` that is synced on a node's disk.
+    pub(super) fn stored_end(&self, id: NodeId, shard: ShardId) -> meridian_types::Seq {
+        self.nodes
+            .get(&id)
+            .and_then(|node| node.stored.get(&shard))
+            .map_or_else(Default::default, stored::StoredLog::last)
+    }
+}

@@ -1,0 +1,329 @@
+//! Simulates the mirror's end of links: the I/O that production performs around the link core.
+
+use std::time::Duration;
+
+use meridian_mirror::{
+    ConnectionId, ConnectionsEffect, ConnectionsInput, FeedEffect, LinkConfig, LinkEffect, LinkInput,
+    RejectReason, mirror_state,
+};
+use meridian_shard::checkpoint_queue::FrameSource;
+use meridian_shard::{ShardKind, Input, Progress};
+use meridian_storage::Frame;
+use meridian_types::mutant::{self, Mutant};
+use meridian_types::{NodeId, Origin, ShardId};
+
+use super::catalog_rows::region_id;
+use super::{ProcessId, Event, SourceMessage, SimCluster, labels, skipping};
+use crate::check::Invariant;
+use crate::node::SourceSession;
+
+/// Bytes read and pushed at a time. This and `MAX_FRAME_BYTES` are small, so that a link with little credit still reads
+/// two shards at once.
+const CHUNK_BYTES: u64 = 4_000;
+const MAX_FRAME_BYTES: u64 = 8_000;
+
+/// A connection of a link.
+pub struct Connection {
+    pub sink: ProcessId,
+    pub source: ProcessId,
+    /// Identifies the connection within its link.
+    pub id: ConnectionId,
+    /// Arrival time of the last message in each direction, which keeps messages in order.
+    pub arrivals: [u64; 2],
+}
+
+impl SimCluster {
+    pub(super) fn link_config(credit: u64, origin: Origin) -> LinkConfig {
+        let hosting_incarnation = u32::from(origin.incarnation.0);
+        LinkConfig { credit_bytes: credit, stall_ms: 2_000, retry_ms: 200, hosting_incarnation }
+    }
+
+    pub(super) fn link_tick(&mut self, pid: ProcessId) {
+        let Some(process) = self.process(pid) else { return };
+        let regions: Vec<usize> = process.links.keys().copied().collect();
+        for region in regions {
+            self.step_link(pid, region, ConnectionsInput::Tick);
+        }
+        self.schedule_after(100_000, Event::LinkTick(pid));
+    }
+
+    pub(super) fn link_connect(&mut self, pid: ProcessId, region: usize) {
+        let ids: Vec<NodeId> =
+            self.nodes.values().filter(|node| node.region == region).map(|node| node.id).collect();
+        let Some(link) = self.process(pid).and_then(|process| process.links.get_mut(&region)) else { return };
+        if link.open.contains_key(&ConnectionId::Main) {
+            return;
+        }
+        let Some(source) = ids.get(link.attempts as usize % ids.len().max(1)).copied() else {
+            // The region has no nodes left, but new ones may be added.
+            return self.schedule_after(200_000, Event::LinkConnect(pid, region));
+        };
+        link.attempts = link.attempts.wrapping_add(1);
+        if !self.connect(pid, region, ConnectionId::Main, source) {
+            let delay = 50_000 + self.random_up_to(400_000);
+            self.schedule_after(delay, Event::LinkConnect(pid, region));
+        }
+    }
+
+    /// Completes an attempt to open an additional connection, unless it was superseded.
+    pub(super) fn open_extra_connection(&mut self, pid: ProcessId, region: usize, node: NodeId, attempt: u64) {
+        let Some(link) = self.process(pid).and_then(|process| process.links.get_mut(&region)) else { return };
+        if link.opening.get(&node) != Some(&attempt) {
+            return;
+        }
+        link.opening.remove(&node);
+        if self.connect(pid, region, ConnectionId::To(node), node) {
+            self.coverage.hit("link: one more connection");
+        } else {
+            self.step_link(pid, region, ConnectionsInput::Lost(ConnectionId::To(node)));
+        }
+    }
+
+    /// Connects to `source`. Returns false if it is unreachable.
+    fn connect(&mut self, pid: ProcessId, region: usize, id: ConnectionId, source: NodeId) -> bool {
+        let open = self.network.is_connected(pid.node, source);
+        let Some(source_pid) = self.running_process(source).filter(|_| open) else { return false };
+        let connection = self.next_id();
+        let mirror_region = Self::region_of(pid.node);
+        if let Some(link) = self.process(pid).and_then(|process| process.links.get_mut(&region)) {
+            link.open.insert(id, connection);
+        }
+        if let Some(process) = self.process(source_pid) {
+            process.sessions.insert(
+                connection,
+                SourceSession {
+                    feed: meridian_mirror::Feed::with_limits(CHUNK_BYTES, MAX_FRAME_BYTES),
+                    mirror_node: pid.node,
+                    mirror_region,
+                },
+            );
+        }
+        self.connections.insert(connection, Connection { sink: pid, source: source_pid, id, arrivals: [0, 0] });
+        self.coverage.hit("link: connected");
+        let delay = 500 + self.random_up_to(self.swarm.max_wan_delay);
+        self.schedule_after(delay, Event::LinkConnected(connection));
+        self.schedule_after(delay, Event::SessionTick(connection, 1));
+        true
+    }
+
+    pub(super) fn on_link_connected(&mut self, connection: u64) {
+        let Some(conn) = self.connections.get(&connection) else { return };
+        let (sink, source, id) = (conn.sink, conn.source.node, conn.id);
+        let region = Self::region_of(source);
+        let message = format_args!("a link of {} to region {region} is connected to {source}", sink.node);
+        self.trace.line(self.now, message);
+        self.step_link(sink, region, ConnectionsInput::Connected(id));
+    }
+
+    /// Steps a link's core and executes its effects.
+    pub(super) fn step_link(&mut self, pid: ProcessId, region: usize, input: ConnectionsInput) {
+        let now = self.clock(pid.node);
+        let Some(link) = self.process(pid).and_then(|process| process.links.get_mut(&region)) else { return };
+        let mut effects = Vec::new();
+        let name = labels::connections_input(&input);
+        link.core.step(input, now, &mut effects);
+        self.coverage.hit(name);
+        let mut abandoned = None;
+        for effect in effects {
+            let (id, effect) = match effect {
+                ConnectionsEffect::On(id, effect) => (id, effect),
+                ConnectionsEffect::Open(node, max_delay) => {
+                    let attempt = self.next_id();
+                    if let Some(link) = self.process(pid).and_then(|process| process.links.get_mut(&region)) {
+                        link.opening.insert(node, attempt);
+                    }
+                    let delay = self.random_up_to(max_delay.as_micros() as u64) + self.random_up_to(50_000);
+                    self.schedule_after(delay, Event::LinkOpened(pid, region, node, attempt));
+                    continue;
+                }
+                ConnectionsEffect::Close(node) => {
+                    self.close_extra_connection(pid, region, node);
+                    continue;
+                }
+            };
+            let link = self.process(pid).and_then(|process| process.links.get(&region));
+            let connection = link.and_then(|link| link.open.get(&id)).copied();
+            match effect {
+                LinkEffect::Append(shard, epoch, frames) => {
+                    self.coverage.hit("link: Append");
+                    let (first, last) = (frames.first(), frames.last());
+                    let range = first.zip(last).map(|(first, last)| (first.header.seq, last.header.seq));
+                    self.trace
+                        .line(self.now, format_args!("the link of {} appends {range:?} of {shard}", pid.node));
+                    let missed = usize::from(mutant::is(Mutant::ResumeTooFar));
+                    let frames: Vec<Frame> = frames.into_iter().skip(missed).collect();
+                    let Some(frames) = skipping::buffer_if_skipping(self, pid, shard, epoch, FrameSource::Link, frames)
+                    else {
+                        continue;
+                    };
+                    for frame in frames {
+                        self.step_replica(pid.node, shard, Input::Mirror { epoch, frame });
+                    }
+                }
+                LinkEffect::Reconnect => {
+                    self.coverage.hit("link: Reconnect");
+                    abandoned = connection;
+                }
+                request => {
+                    self.coverage.hit(labels::request(&request));
+                    if let LinkEffect::Fetch { shard, from, .. } = &request {
+                        self.trace.line(
+                            self.now,
+                            format_args!("the link of {} asks for {shard} from {from}", pid.node),
+                        );
+                    }
+                    if let Some(connection) = connection {
+                        self.send_on_link(connection, 0, Err(request));
+                    }
+                }
+            }
+        }
+        if let Some(connection) = abandoned {
+            self.close_link(connection);
+        }
+    }
+
+    /// Closes an additional connection at the link's own request.
+    fn close_extra_connection(&mut self, pid: ProcessId, region: usize, node: NodeId) {
+        let Some(link) = self.process(pid).and_then(|process| process.links.get_mut(&region)) else { return };
+        link.opening.remove(&node);
+        let Some(connection) = link.open.remove(&ConnectionId::To(node)) else { return };
+        self.remove_connection(connection);
+    }
+
+    fn remove_connection(&mut self, connection: u64) -> Option<Connection> {
+        let conn = self.connections.remove(&connection)?;
+        if let Some(process) = self.process(conn.source) {
+            process.sessions.remove(&connection);
+        }
+        Some(conn)
+    }
+
+    /// Sends a message on a link. `direction` is 0 towards the source and 1 towards the mirror.
+    pub(super) fn send_on_link(&mut self, connection: u64, direction: usize, message: Result<SourceMessage, LinkEffect>) {
+        let delay = 100 + self.random_up_to(self.swarm.max_wan_delay);
+        let time = self.now + delay;
+        let Some(conn) = self.connections.get_mut(&connection) else { return };
+        let (from, to) = if direction == 0 { (conn.sink, conn.source) } else { (conn.source, conn.sink) };
+        if !self.network.is_open(from.node, to.node) {
+            // Drop the message silently. The link's watchdog must detect this.
+            self.coverage.hit("link: swallowed");
+            return;
+        }
+        conn.arrivals[direction] = conn.arrivals[direction].max(time);
+        let time = conn.arrivals[direction];
+        let event = match message {
+            Ok(reply) => Event::LinkReply(connection, Box::new(reply)),
+            Err(request) => Event::LinkRequest(connection, Box::new(request)),
+        };
+        self.schedule_at(time, event);
+    }
+
+    pub(super) fn on_link_reply(&mut self, connection: u64, reply: SourceMessage) {
+        let Some(conn) = self.connections.get(&connection) else { return };
+        let (pid, source, id) = (conn.sink, conn.source.node, conn.id);
+        let region = Self::region_of(source);
+        let link = self.process(pid).and_then(|process| process.links.get(&region));
+        if link.and_then(|link| link.open.get(&id)) != Some(&connection) {
+            return;
+        }
+        let input = match reply {
+            SourceMessage::Pong => LinkInput::Pong(Duration::from_millis(1)),
+            SourceMessage::Feed(FeedEffect::Push { shard, frames }) => LinkInput::Frames { shard, frames },
+            SourceMessage::Feed(FeedEffect::Withdrawn(bytes)) => LinkInput::Withdrawn(bytes),
+            SourceMessage::Feed(FeedEffect::Mark(shard, mark)) => LinkInput::Mark(shard, mark),
+            SourceMessage::Rejected { shard, reason, last: last_seq, message, holders } => {
+                let flipped = self.nodes.get(&source).is_some_and(|node| node.bits_flipped);
+                let is_fault = match reason {
+                    RejectReason::ChainDiffers | RejectReason::OriginShorter => true,
+                    RejectReason::Damaged => !flipped,
+                    RejectReason::Behind | RejectReason::UnknownShard => false,
+                };
+                if is_fault {
+                    let violation = format!(
+                        "the source {region} refuses {shard} to node {}: {reason:?}, {message}",
+                        pid.node
+                    );
+                    self.record_result(Invariant::NoFault, Err(violation));
+                }
+                let rejection = ConnectionsInput::Rejected { connection: id, shard, reason, last_seq, message, holders };
+                return self.step_link(pid, region, rejection);
+            }
+            SourceMessage::Feed(_) => return,
+        };
+        self.step_link(pid, region, ConnectionsInput::Received(id, input));
+    }
+
+    /// Closes a link's connection and notifies the mirror, which reconnects.
+    pub(super) fn close_link(&mut self, connection: u64) {
+        let Some(conn) = self.remove_connection(connection) else { return };
+        let region = Self::region_of(conn.source.node);
+        if let Some(link) = self.process(conn.sink).and_then(|process| process.links.get_mut(&region)) {
+            link.open.remove(&conn.id);
+            self.step_link(conn.sink, region, ConnectionsInput::Lost(conn.id));
+            if conn.id == ConnectionId::Main {
+                let delay = 20_000 + self.random_up_to(300_000);
+                self.schedule_after(delay, Event::LinkConnect(conn.sink, region));
+            }
+        }
+    }
+
+    pub(super) fn close_links_of(&mut self, id: NodeId) {
+        self.close_links(|a, b| a == id || b == id);
+    }
+
+    pub(super) fn close_links_between(&mut self, a: NodeId, b: NodeId) {
+        self.close_links(|one, other| (one, other) == (a, b) || (one, other) == (b, a));
+    }
+
+    fn close_links(&mut self, predicate: impl Fn(NodeId, NodeId) -> bool) {
+        let ended: Vec<u64> = self
+            .connections
+            .iter()
+            .filter(|(_, conn)| predicate(conn.sink.node, conn.source.node))
+            .map(|(connection, _)| *connection)
+            .collect();
+        for connection in ended {
+            self.close_link(connection);
+        }
+    }
+
+    /// Schedules a report of a mirror's progress to the link that feeds it.
+    pub(super) fn schedule_report(&mut self, pid: ProcessId, shard: ShardId) {
+        let Some(host) = self.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
+        if host.home == ShardKind::Mirror && !host.report_scheduled {
+            host.report_scheduled = true;
+            let delay = self.random_up_to(3_000);
+            self.schedule_after(delay, Event::ReportMirror(pid, shard));
+        }
+    }
+
+    pub(super) fn report_mirror(&mut self, pid: ProcessId, shard: ShardId) {
+        let Some(node) = self.nodes.get(&pid.node) else { return };
+        // Find the links that carry this shard, as a production node does.
+        let others = (0..self.swarm.regions).filter(|region| *region != node.region);
+        let carries = |region: usize| {
+            let carried = node.catalog.mirrored_shards(region_id(region));
+            carried.into_iter().find(|(carried, _)| *carried == shard).map(|(_, is_past)| (region, is_past))
+        };
+        let links: Vec<(usize, bool)> = others.filter_map(carries).collect();
+        let Some(host) = self.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
+        host.report_scheduled = false;
+        let progress =
+            Progress::new(&host.replica, host.applied_hlc, host.totals, host.written_mark, host.fault.clone());
+        for (region, is_past) in links {
+            if is_past {
+                self.coverage.hit("link: carries a past incarnation's shard");
+            }
+            let state = mirror_state(shard, &progress, is_past);
+            self.trace.line(
+                self.now,
+                format_args!(
+                    "the link of {} hears that {shard} ends at {}, leads {:?}",
+                    pid.node, state.appended, state.leader_epoch
+                ),
+            );
+            self.step_link(pid, region, ConnectionsInput::MirrorChanged(shard, state));
+        }
+    }
+}

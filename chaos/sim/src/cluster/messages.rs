@@ -1,0 +1,282 @@
+//! Simulates messages within a region, which can be delayed, duplicated, or lost with their connection.
+
+use meridian_metadata::driver::Input as DriverInput;
+use meridian_shard::checkpoint_queue::FrameSource;
+use meridian_shard::{ShardKind, Input, LogPoint, Message};
+use meridian_storage::Promise;
+use meridian_types::mutant::{self, Mutant};
+use meridian_types::{LeaderEpoch, NodeId, ShardId};
+
+use super::{ProcessId, Event, Packet, SimCluster, damage, skipping};
+use crate::network::pair;
+
+impl SimCluster {
+    pub(super) fn send(&mut self, from: NodeId, to: NodeId, packet: Packet) {
+        // Address the running process. The connection closes if either process stops.
+        let Some(pid) = self.running_process(to) else { return };
+        if self.node_origin(from) != self.node_origin(to) {
+            // The production peer handshake rejects a process of another incarnation.
+            return self.coverage.hit("network: another incarnation's process is refused");
+        }
+        if !self.network.is_open(from, to) || self.network.down.contains(&pair(from, to)) {
+            self.coverage.hit("network: lost");
+            return;
+        }
+        let delay = if from == to { 50 } else { 50 + self.random_up_to(self.swarm.max_lan_delay) };
+        let reorder = self.swarm.reorder && from != to;
+        let is_replication = matches!(packet, Packet::Replica(_, Message::Frames { .. } | Message::Committed { .. }));
+        let time = self.network.arrival_time(from, to, self.now + delay, reorder, is_replication);
+        let connection = self.network.connection(from, to);
+        // A duplicate flush report may arrive several epochs later, and must then be ignored.
+        let is_report = matches!(packet, Packet::Replica(_, Message::Flushed { .. }));
+        if self.swarm.duplicate && from != to && self.chance(if is_report { 6 } else { 2 }) {
+            self.coverage.hit("network: doubled");
+            let max_delay = if is_report { 6_000_000 } else { 2 * self.swarm.max_lan_delay };
+            let duplicate_time = time + self.random_up_to(max_delay);
+            let packet = Box::new(packet.clone());
+            self.schedule_at(duplicate_time, Event::Packet { from, to: pid, connection, packet });
+        }
+        self.schedule_at(time, Event::Packet { from, to: pid, connection, packet: Box::new(packet) });
+    }
+
+    pub(super) fn on_packet(&mut self, from: NodeId, to: ProcessId, connection: u64, packet: Packet) {
+        let is_current =
+            self.network.connection(from, to.node) == connection && self.network.is_open(from, to.node);
+        if !is_current || self.process(to).is_none() {
+            return;
+        }
+        let local_node = to.node;
+        match packet {
+            Packet::Replica(shard, message) => self.on_replica_message(from, to, shard, message),
+            Packet::Heartbeat(heartbeat) => {
+                let now = self.monotonic_time();
+                if let Some(process) = self.process(to) {
+                    process.heartbeats.insert(from, (heartbeat.clone(), now));
+                }
+                self.step_drivers_on(local_node, &DriverInput::Heartbeat(heartbeat));
+            }
+            Packet::Fence(epochs) => {
+                for (shard, epoch) in epochs {
+                    let origin = self.node_origin(local_node);
+                    let Some(process) = self.process(to) else { return };
+                    let host = process.ensure_host(local_node, shard, origin);
+                    host.fences.push((epoch, from));
+                    if host.replica.awaits_latest_epoch() {
+                        damage::query_placement(self, to, shard);
+                    }
+                    if !self.mutant_ignores_fence(to, shard, epoch) {
+                        self.step_replica(local_node, shard, Input::Fence { epoch });
+                    }
+                }
+            }
+            Packet::Fenced(boot, responses) => {
+                self.step_drivers_on(local_node, &DriverInput::Fenced { node: from, boot, responses });
+            }
+            Packet::Elections(elections) => {
+                for election in elections {
+                    self.on_elected(
+                        local_node,
+                        election.shard,
+                        election.elected,
+                        election.version,
+                        &election.members,
+                        election.learner,
+                    );
+                }
+            }
+        }
+    }
+
+    /// Implements [`Mutant::FencedCounts`] and [`Mutant::FencedReports`]: writes the promise without telling the
+    /// replica.
+    fn mutant_ignores_fence(&mut self, pid: ProcessId, shard: ShardId, epoch: LeaderEpoch) -> bool {
+        let Some(process) = self.process(pid) else { return false };
+        let boot = process.boot;
+        let Some(replica) = process.hosts.get(&shard).map(|host| &host.replica) else { return false };
+        let ignores_fence = (replica.leader_epoch().is_some() && mutant::is(Mutant::FencedCounts))
+            || (replica.following().is_some() && mutant::is(Mutant::FencedReports));
+        if !ignores_fence || epoch <= replica.promised() {
+            return false;
+        }
+        process.queue.promise(Promise { shard, epoch, boot });
+        self.wake_writer(pid);
+        true
+    }
+
+    pub(super) fn on_replica_message(&mut self, from: NodeId, to: ProcessId, shard: ShardId, message: Message) {
+        let message = match message {
+            Message::Match { epoch, attempt, point, .. } if mutant::is(Mutant::DoubtEndsEarly) => {
+                Message::Match { epoch, attempt, point, end: Some(point.seq) }
+            }
+            message => message,
+        };
+        let origin = self.node_origin(to.node);
+        let Some(process) = self.process(to) else { return };
+        let host = process.ensure_host(to.node, shard, origin);
+        let (lookup, is_mirror) = (host.replica.required_lookup(&message), host.home == ShardKind::Mirror);
+        let applied_point = lookup.and_then(|(seq, epoch)| match &message {
+            // As in the shard task: the frame was deleted, so it can no longer be compared.
+            Message::Probe { point, is_trusted, .. } if process.reader.is_dropped(shard, seq).unwrap_or(false) => {
+                Some(if *is_trusted || is_mirror { *point } else { LogPoint::START })
+            }
+            _ => process.newest(shard, seq, epoch),
+        });
+        if lookup.is_some() {
+            self.coverage.hit("replica: looked up below the applied mark");
+        }
+        if lookup.is_some() && applied_point.is_none() {
+            // As in the shard task: the frame is unreadable, so retry after a possible repair.
+            self.coverage.hit("replica: what it looked up is damaged");
+            let message = Box::new(message);
+            return self.schedule_after(1_000_000, Event::ReplicaMessage { from, to, shard, message });
+        }
+        self.trace.line(self.now, format_args!("{from} to {} {shard}: {}", to.node, describe(&message)));
+        let message = match message {
+            Message::Frames { epoch, frames, committed } => {
+                let sender = FrameSource::Leader(from, committed);
+                let Some(frames) = skipping::buffer_if_skipping(self, to, shard, epoch, sender, frames) else {
+                    return;
+                };
+                Message::Frames { epoch, frames, committed }
+            }
+            message => message,
+        };
+        self.step_replica(to.node, shard, Input::PeerMessage { node: from, message, applied_point });
+    }
+
+    /// Closes a pair's connection. A new one opens if both directions are open.
+    pub(super) fn reset_connection(&mut self, a: NodeId, b: NodeId) {
+        let connection = self.network.reset(a, b);
+        self.close_links_between(a, b);
+        let delay = 1_000 + self.random_up_to(3 * self.swarm.max_lan_delay);
+        self.network.down.insert(pair(a, b));
+        for (node, peer) in [(a, b), (b, a)] {
+            if Self::region_of(a) == Self::region_of(b) {
+                self.step_drivers_on(node, &DriverInput::Suspect { node: peer });
+                if let Some(node) = self.running_process(node) {
+                    self.schedule_after(delay, Event::Connected { node, peer, connection });
+                }
+            }
+        }
+    }
+
+    pub(super) fn on_connected(&mut self, pid: ProcessId, peer: NodeId, connection: u64) {
+        let is_current = self.network.connection(pid.node, peer) == connection;
+        if !is_current || self.process(pid).is_none() {
+            return;
+        }
+        if !self.network.is_connected(pid.node, peer) {
+            return;
+        }
+        self.network.down.remove(&pair(pid.node, peer));
+        let Some(process) = self.process(pid) else { return };
+        let following: Vec<ShardId> = process
+            .hosts
+            .iter()
+            .filter(|(_, host)| host.replica.following().is_some_and(|(leader, _)| leader == peer))
+            .map(|(shard, _)| *shard)
+            .collect();
+        for shard in following {
+            self.step_replica(pid.node, shard, Input::Connected);
+        }
+    }
+
+    /// Sends a follower the frames or committed mark that it has not been sent yet.
+    pub(super) fn feed_follower(&mut self, pid: ProcessId, shard: ShardId, to: NodeId) {
+        let batch = self.swarm.max_batch_frames;
+        let connection = self.network.connection(pid.node, to);
+        let Some(process) = self.process(pid) else { return };
+        let quarantine = process.reader.quarantine().clone();
+        let Some(host) = process.hosts.get_mut(&shard) else { return };
+        let (appended, committed) = (host.replica.end().seq, host.replica.marks().committed);
+        let Some(feed) = host.feeds.get_mut(&to) else { return };
+        feed.scheduled = false;
+        if feed.connection != connection {
+            host.feeds.remove(&to);
+            return;
+        }
+        let (epoch, next, sent_committed) = (feed.epoch, feed.next, feed.sent_committed);
+        if next <= appended {
+            let mut frames = process.log_from(shard, next, batch);
+            let damaged = quarantine.first_from(shard, next);
+            frames.retain(|frame| damaged.is_none_or(|damaged| frame.header.seq < damaged));
+            if frames.is_empty() {
+                // As in production: retry later, when the frame may have been repaired.
+                let host = process.hosts.get_mut(&shard);
+                if let Some(feed) = host.and_then(|host| host.feeds.get_mut(&to)) {
+                    feed.scheduled = true;
+                }
+                self.coverage.hit("replica: a follower waits for a frame that is damaged");
+                return self.schedule_after(1_000_000, Event::FeedFollower { pid, shard, to });
+            }
+            let next = frames.last().map_or(next, |last| last.header.last_seq().next());
+            if let Some(feed) = process.hosts.get_mut(&shard).and_then(|host| host.feeds.get_mut(&to)) {
+                (feed.next, feed.sent_committed) = (next, committed);
+            }
+            let message = Message::Frames { epoch, frames, committed };
+            self.send(pid.node, to, Packet::Replica(shard, message));
+            self.schedule_feed(pid, shard, to);
+        } else if committed > sent_committed {
+            if let Some(feed) = host.feeds.get_mut(&to) {
+                feed.sent_committed = committed;
+            }
+            self.send(pid.node, to, Packet::Replica(shard, Message::Committed { epoch, seq: committed }));
+        }
+    }
+
+    pub(super) fn schedule_feed(&mut self, pid: ProcessId, shard: ShardId, to: NodeId) {
+        let delay = self.random_up_to(self.swarm.max_lan_delay / 4);
+        let Some(host) = self.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
+        if let Some(feed) = host.feeds.get_mut(&to).filter(|feed| !feed.scheduled) {
+            feed.scheduled = true;
+            self.schedule_after(delay, Event::FeedFollower { pid, shard, to });
+        }
+    }
+
+    /// Schedules every follower feed that has something to send after a leader's step.
+    pub(super) fn schedule_feeds(&mut self, pid: ProcessId, shard: ShardId) {
+        let Some(host) = self.process(pid).and_then(|process| process.hosts.get(&shard)) else { return };
+        let (end, committed) = (host.replica.end().seq, host.replica.marks().committed);
+        let due = |feed: &&crate::host::FollowerFeed| !feed.scheduled && (feed.next <= end || feed.sent_committed < committed);
+        let due: Vec<NodeId> = host.feeds.iter().filter(|(_, feed)| due(feed)).map(|(to, _)| *to).collect();
+        for to in due {
+            self.schedule_feed(pid, shard, to);
+        }
+    }
+}
+
+/// Returns the leader epoch in which a message was sent.
+pub(super) fn epoch_of(message: &Message) -> Option<LeaderEpoch> {
+    match message {
+        Message::NewLeader { epoch }
+        | Message::Probe { epoch, .. }
+        | Message::Mismatch { epoch, .. }
+        | Message::Match { epoch, .. }
+        | Message::Frames { epoch, .. }
+        | Message::Committed { epoch, .. }
+        | Message::Flushed { epoch, .. }
+        | Message::Confirm { epoch, .. }
+        | Message::Confirmed { epoch, .. } => Some(*epoch),
+        Message::Fenced { .. } => None,
+    }
+}
+
+fn describe(message: &Message) -> String {
+    match message {
+        Message::Frames { epoch, frames, committed } => {
+            let ends = (frames.first(), frames.last());
+            let seq = |frame: Option<&meridian_storage::Frame>| frame.map_or(0, |frame| frame.header.seq.0);
+            format!("Frames {}..={} in {epoch}, committed {committed}", seq(ends.0), seq(ends.1))
+        }
+        Message::Probe { epoch, attempt, point, .. } => {
+            format!("Probe {}:{} in {epoch}, {attempt}", point.epoch, point.seq)
+        }
+        Message::Mismatch { epoch, attempt, leader_point } => {
+            format!("Mismatch {}:{} in {epoch}, {attempt}", leader_point.epoch, leader_point.seq)
+        }
+        Message::Match { epoch, attempt, point, .. } => {
+            format!("Match {}:{} in {epoch}, {attempt}", point.epoch, point.seq)
+        }
+        other => format!("{other:?}"),
+    }
+}

@@ -1,0 +1,349 @@
+//! The simulated cluster, which runs one history from one seed on a single-threaded scheduler.
+//!
+//! The cores, volume, index and state machines are production code. Time, the network, disks and the tasks that execute
+//! effects (in the same order as the shard task) are simulated. Raft is modelled as a sequence of commands that every
+//! node eventually applies.
+
+mod catalog;
+mod catalog_rows;
+mod clients;
+mod crashes;
+mod damage;
+mod disk;
+mod retention;
+mod event;
+mod faults;
+mod recovery;
+mod rows;
+mod links;
+mod messages;
+mod labels;
+mod observe;
+mod placement;
+mod replicas;
+mod restore;
+mod sessions;
+mod skipping;
+mod truncation;
+
+use std::collections::BTreeMap;
+
+use meridian_shard::ReplicaSet;
+use meridian_storage::VolumeConfig;
+use meridian_types::{LeaderEpoch, NodeId, Origin, ShardId, Timestamp};
+use rand::rngs::Xoshiro256PlusPlus as Rng;
+use rand::{RngExt as _, SeedableRng as _};
+
+use crate::check::stored::StoredLog;
+use crate::check::{Invariant, Checkers};
+use crate::coverage::Coverage;
+use crate::network::Network;
+use crate::node::Node;
+use crate::retention::Retention;
+use crate::run::{MIN_FAULT_COUNT, MIN_OPERATIONS};
+use crate::swarm::SwarmConfig;
+use crate::trace::Trace;
+use catalog::CatalogLog;
+use clients::Clients;
+pub use event::{ProcessId, Event, Packet, SourceMessage};
+use links::Connection;
+use placement::PlacementGroup;
+use restore::PastIncarnations;
+
+/// Initial wall-clock time in milliseconds. Large enough for clocks to jump back.
+const CLOCK_START_MS: u64 = 10_000_000_000;
+/// Time allowed for recovery after faults stop, in µs.
+const RECOVERY_TIMEOUT_US: u64 = 120_000_000;
+
+/// The state of a running history.
+pub struct SimCluster {
+    pub seed: u64,
+    pub rng: Rng,
+    pub swarm: SwarmConfig,
+    /// Retention settings, or `None` if everything is retained.
+    retention: Option<Retention>,
+    /// Simulated time in µs.
+    pub now: u64,
+    events: BTreeMap<(u64, u64), Event>,
+    next_event: u64,
+    pub nodes: BTreeMap<NodeId, Node>,
+    pub groups: Vec<PlacementGroup>,
+    /// Index of each region's newest placement group.
+    pub current_groups: Vec<usize>,
+    pub catalog: CatalogLog,
+    /// Regions that permanently lost a majority of their disks and are not yet restored, with the lost nodes.
+    lost_regions: BTreeMap<usize, Vec<NodeId>>,
+    /// Regions about to lose their disks, each with an optional node to spare. Their clients receive no more responses.
+    failing_regions: BTreeMap<usize, Option<NodeId>>,
+    /// Logs that were synced on permanently lost disks.
+    lost_disks: BTreeMap<NodeId, BTreeMap<ShardId, StoredLog>>,
+    past: PastIncarnations,
+    pub network: Network,
+    connections: BTreeMap<u64, Connection>,
+    /// Replica set of each leadership, by placement group, shard and epoch.
+    replica_sets: BTreeMap<(usize, ShardId, LeaderEpoch), ReplicaSet>,
+    pub clients: Clients,
+    pub checkers: Checkers,
+    /// Nodes with unrepaired disk damage, each with the last ID allocated before the damage.
+    damaged_nodes: BTreeMap<NodeId, u64>,
+    pub trace: Trace,
+    pub coverage: Coverage,
+    last_id: u64,
+    /// Whether fault injection has stopped.
+    pub faults_stopped: bool,
+    pub faults: u64,
+    pub operations: u64,
+    pub steps: u64,
+}
+
+impl SimCluster {
+    /// Creates a cluster and schedules its first events.
+    pub fn new(seed: u64, keep_trace: bool) -> Self {
+        let mut rng = Rng::seed_from_u64(seed);
+        let swarm = SwarmConfig::random(&mut rng);
+        // Retention and bit flips are exclusive: a frame damaged on one node and deleted on all others cannot be
+        // repaired.
+        let retention = (swarm.weights.bit_flip == 0).then(|| Retention::random(seed, swarm.regions));
+        let mut cluster = Self {
+            seed,
+            clients: Clients::new(&swarm, &mut rng),
+            retention,
+            rng,
+            now: 0,
+            events: BTreeMap::new(),
+            next_event: 0,
+            nodes: BTreeMap::new(),
+            groups: Vec::new(),
+            current_groups: Vec::new(),
+            catalog: CatalogLog::default(),
+            lost_regions: BTreeMap::new(),
+            failing_regions: BTreeMap::new(),
+            lost_disks: BTreeMap::new(),
+            past: PastIncarnations::default(),
+            network: Network::default(),
+            connections: BTreeMap::new(),
+            replica_sets: BTreeMap::new(),
+            checkers: Checkers::default(),
+            damaged_nodes: BTreeMap::new(),
+            trace: Trace::new(keep_trace),
+            coverage: Coverage::default(),
+            last_id: 0,
+            faults_stopped: false,
+            faults: 0,
+            operations: 0,
+            steps: 0,
+            swarm,
+        };
+        let swarm = cluster.swarm.clone();
+        cluster.trace.line(0, format_args!("{swarm:?}"));
+        if let Some(retention) = &cluster.retention {
+            cluster.trace.line(0, format_args!("{retention:?}"));
+        }
+        cluster.bootstrap_catalog();
+        for region in 0..swarm.regions {
+            cluster.bootstrap_region(region);
+        }
+        let ids: Vec<NodeId> = cluster.nodes.keys().copied().collect();
+        for id in ids {
+            cluster.start_node(id);
+        }
+        for region in 0..swarm.regions {
+            cluster.schedule_after(0, Event::GroupTick(cluster.current_groups[region]));
+        }
+        cluster.schedule_after(1_000_000, Event::Operation);
+        cluster.schedule_after(1_200_000, Event::Fault);
+        cluster
+    }
+
+    /// Runs the history: the fault phase, recovery, then the final checks.
+    pub fn run(&mut self) {
+        let is_too_short = |cluster: &Self| cluster.operations < MIN_OPERATIONS || cluster.faults < MIN_FAULT_COUNT;
+        while !self.has_violation() && (self.now < self.swarm.fault_duration || is_too_short(self)) {
+            self.run_next_event();
+        }
+        recovery::stop_faults(self);
+        let deadline = self.now + RECOVERY_TIMEOUT_US;
+        while !self.has_violation() {
+            let problems = recovery::remaining_problems(self);
+            if problems.is_empty() {
+                break;
+            }
+            if self.now > deadline {
+                let result = crate::check::liveness::check_recovered(&problems, RECOVERY_TIMEOUT_US);
+                return self.checkers.record_result(Invariant::Liveness, result);
+            }
+            let until = self.now + 200_000;
+            while self.now < until && !self.has_violation() {
+                self.run_next_event();
+            }
+        }
+        if !self.has_violation() {
+            recovery::run_final_checks(self);
+        }
+        if !self.has_violation() {
+            truncation::check_released_truncation(self);
+        }
+    }
+
+    /// Returns whether an invariant has been violated.
+    pub fn has_violation(&self) -> bool {
+        self.checkers.violation.is_some()
+    }
+
+    pub fn record_result(&mut self, invariant: Invariant, result: Result<(), String>) {
+        if let Err(message) = &result {
+            self.trace.line(self.now, format_args!("BREACH of {invariant}: {message}"));
+        }
+        self.checkers.record_result(invariant, result);
+    }
+
+    /// Allocates a unique ID.
+    fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+
+    fn schedule_at(&mut self, time: u64, event: Event) {
+        self.events.insert((time.max(self.now), self.next_event), event);
+        self.next_event += 1;
+    }
+
+    fn schedule_after(&mut self, delay: u64, event: Event) {
+        self.schedule_at(self.now + delay, event);
+    }
+
+    fn random_up_to(&mut self, max: u64) -> u64 {
+        self.rng.random_range(0..=max)
+    }
+
+    fn chance(&mut self, percent: u32) -> bool {
+        self.rng.random_range(0..100) < percent
+    }
+
+    fn pick<T: Clone>(&mut self, items: &[T]) -> Option<T> {
+        if items.is_empty() { None } else { Some(items[self.rng.random_range(0..items.len())].clone()) }
+    }
+
+    /// Returns the monotonic time in milliseconds.
+    fn monotonic_time(&self) -> Timestamp {
+        Timestamp(self.now / 1000)
+    }
+
+    /// Returns a node's wall-clock time, including its skew.
+    fn clock(&self, id: NodeId) -> Timestamp {
+        let skew = self.nodes.get(&id).map_or(0, |node| node.clock_skew_ms);
+        Timestamp((CLOCK_START_MS + self.now / 1000).saturating_add_signed(skew))
+    }
+
+    /// Returns a region's current origin, which its nodes may not know yet.
+    fn origin(&self, region: usize) -> Origin {
+        self.groups[self.current_groups[region]].origin
+    }
+
+    /// Returns the origin under which a node's process writes.
+    fn node_origin(&self, id: NodeId) -> Origin {
+        self.nodes.get(&id).map(|node| node.origin).unwrap_or_default()
+    }
+
+    /// Returns the log synced on a node's disk, even if the disk has since been lost.
+    fn stored_log(&self, id: NodeId, shard: ShardId) -> Option<&StoredLog> {
+        let logs = self.nodes.get(&id).map(|node| &node.stored).or_else(|| self.lost_disks.get(&id))?;
+        logs.get(&shard)
+    }
+
+    fn region_of(id: NodeId) -> usize {
+        (id.0 / 100) as usize - 1
+    }
+
+    fn shards(&self) -> Vec<ShardId> {
+        // No region has the default origin, so this lists every shard.
+        self.catalog.state.shards_for(Origin::default())
+    }
+
+    fn volume_config(&self) -> VolumeConfig {
+        VolumeConfig {
+            file_bytes: self.swarm.file_bytes,
+            max_round_bytes: 16 << 10,
+            spare_files: 1,
+            reserve_bytes: 0,
+        }
+    }
+
+    /// Returns the process if it is still running.
+    fn process(&mut self, pid: ProcessId) -> Option<&mut crate::node::Process> {
+        self.nodes.get_mut(&pid.node)?.process.as_mut().filter(|process| process.generation == pid.generation)
+    }
+
+    fn running_process(&self, node: NodeId) -> Option<ProcessId> {
+        let generation = self.nodes.get(&node)?.process.as_ref()?.generation;
+        Some(ProcessId { node, generation })
+    }
+
+    fn run_next_event(&mut self) {
+        let Some(((time, _), event)) = self.events.pop_first() else { return };
+        self.now = time;
+        if let Some(until) = event.node().and_then(|id| self.nodes.get(&id)).map(|node| node.frozen_until)
+            && until > self.now
+        {
+            return self.schedule_at(until, event);
+        }
+        self.steps += 1;
+        match event {
+            Event::StartRound(pid) => self.start_round(pid),
+            Event::FinishRound(pid) => self.finish_round(pid),
+            Event::Synced(pid, shard, synced) => self.on_synced(pid, shard, synced),
+            Event::FlushIndex(pid) => self.flush_index(pid),
+            Event::RunRetention(pid) => retention::run_retention(self, pid),
+            Event::Settle(pid) => retention::settle(self, pid),
+            Event::ReleaseFiles(pid) => retention::release_files(self, pid),
+            Event::RemoveFiles(pid, files) => retention::remove_files(self, pid, &files),
+            Event::SkipToCheckpoint(pid, shard) => skipping::drain_skip_buffer(self, pid, shard),
+            Event::Start(id) => self.start_node(id),
+            Event::Packet { from, to, connection, packet } => self.on_packet(from, to, connection, *packet),
+            Event::Connected { node, peer, connection } => self.on_connected(node, peer, connection),
+            Event::FeedFollower { pid, shard, to } => self.feed_follower(pid, shard, to),
+            Event::Heartbeat(pid) => self.send_heartbeat(pid),
+            Event::ConfirmTimeout(pid, shard, request) => sessions::on_leadership_confirmed(self, pid, shard, request, None),
+            Event::GroupTick(group) => self.group_tick(group),
+            Event::LeadershipTick(group, leadership) => self.leadership_tick(group, leadership),
+            Event::EndLeadership(group, leadership) => self.end_leadership(group, leadership),
+            Event::ProposalCommitted { group, command } => self.commit_proposal(group, command),
+            Event::ProposalLost { group, leadership } => {
+                self.step_driver(group, leadership, meridian_metadata::driver::Input::ProposalFailed);
+            }
+            Event::ApplyPlacement(id) => self.apply_placement(id),
+            Event::ApplyCatalog(id) => self.apply_catalog(id),
+            Event::LoseDisks(region) => restore::lose_disks(self, region),
+            Event::Restore(region) => restore::restore(self, region),
+            Event::LinkTick(pid) => self.link_tick(pid),
+            Event::LinkConnect(pid, region) => self.link_connect(pid, region),
+            Event::LinkOpened(pid, region, node, attempt) => self.open_extra_connection(pid, region, node, attempt),
+            Event::LinkConnected(connection) => self.on_link_connected(connection),
+            Event::LinkRequest(connection, request) => sessions::on_link_request(self, connection, *request),
+            Event::LinkReply(connection, reply) => self.on_link_reply(connection, *reply),
+            Event::SessionTick(connection, count) => sessions::session_tick(self, connection, count),
+            Event::SessionInput(connection, input) => sessions::step_session(self, connection, *input),
+            Event::ReportMirror(pid, shard) => self.report_mirror(pid, shard),
+            Event::WriteAppliedMark(pid, shard) => self.write_applied_mark(pid, shard),
+            Event::PlacementResponse { pid, shard, read_index } => damage::on_placement_response(self, pid, shard, read_index),
+            Event::Repair(pid) => damage::start_repairs(self, pid),
+            Event::RepairFrom(pid, sources, range) => damage::repair_from(self, pid, sources, range),
+            Event::ReplicaMessage { from, to, shard, message } => self.on_replica_message(from, to, shard, *message),
+            Event::Operation => self.run_operation(),
+            Event::Publish { node, client, ticket, publish } => {
+                self.on_publish(node, client, ticket, *publish)
+            }
+            Event::PublishResponse { client, batch, response } => self.on_publish_response(client, batch, response),
+            Event::TimedOut { client, ticket } => self.on_timeout(client, ticket),
+            Event::SendPending(client) => self.send_pending(client),
+            Event::Fault => self.inject_random_fault(),
+            Event::DiskFreed(id) => self.free_disk_space(id),
+            Event::HealCuts(directions) => self.heal_cuts(&directions),
+        }
+        // A crash injected into a disk operation ends the process, even if the product tolerates that operation's error.
+        let crashed = self.nodes.values().filter(|node| node.is_up() && node.disk.crashed());
+        for id in crashed.map(|node| node.id).collect::<Vec<_>>() {
+            self.crash(id, true);
+        }
+    }
+}

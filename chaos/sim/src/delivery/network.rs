@@ -1,0 +1,35 @@
+//! A simulated network that delays, reorders, duplicates and drops messages.
+
+use std::collections::BTreeMap;
+
+use rand::RngExt as _;
+
+use super::environment::Environment;
+
+/// The messages in flight between a coordinator and its clients.
+pub struct LossyNetwork<M> {
+    /// Messages keyed by arrival time and send order.
+    in_flight: BTreeMap<(u64, u64), M>,
+    sent_count: u64,
+}
+
+impl<M: Clone> LossyNetwork<M> {
+    pub fn new() -> Self {
+        Self { in_flight: BTreeMap::new(), sent_count: 0 }
+    }
+
+    pub fn send(&mut self, env: &mut Environment<'_>, message: M) {
+        let copies = if env.fault_chance(30) { env.rng.random_range(0..3) } else { 1 };
+        for _ in 0..copies {
+            let max_delay = if env.fault_chance(40) { 4_000 } else { 40 };
+            self.sent_count += 1;
+            self.in_flight
+                .insert((env.now + env.rng.random_range(0..max_delay), self.sent_count), message.clone());
+        }
+    }
+
+    /// Removes and returns the next message that has arrived by `now`.
+    pub fn receive(&mut self, now: u64) -> Option<M> {
+        self.in_flight.first_entry().filter(|first| first.key().0 <= now).map(|first| first.remove())
+    }
+}

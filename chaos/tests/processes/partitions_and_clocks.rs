@@ -1,0 +1,202 @@
+//! Tests consumer groups and work queues under faults that need an isolated network or fake clocks: partitions between
+//! running regions, and clock jumps.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use meridian_chaos::{print_line, wait_until};
+use meridian_chaos_live::or_skip;
+use meridian_chaos_live::cluster::{DiskKind, ClusterSpec, LiveCluster, client_runtime};
+use meridian_sdk::{GroupOptions, GroupScope, Job, JobError, WorkerOptions, v1};
+use meridian_types::Cursor;
+use tokio::runtime::Runtime;
+
+use crate::support::members::{GroupClient, HandledLog, owners};
+
+const STREAM: &str = "orders";
+const PARTITIONS: u32 = 4;
+const BATCH_EVENTS: usize = 50;
+const TIMEOUT: Duration = Duration::from_secs(60);
+const NO_FAILOVER_WAIT: Duration = Duration::from_secs(15);
+/// Tolerance when comparing a node's clock with the expected time.
+const CLOCK_TOLERANCE_MS: u64 = 60_000;
+const HOUR_SECS: u64 = 3600;
+/// Longer than the test, but shorter than the clock jump.
+const LONG_DELAY: Duration = Duration::from_secs(600);
+
+/// Returns a plan for two regions with one node each.
+fn two_regions() -> ClusterSpec {
+    ClusterSpec::quorum(1, DiskKind::Plain)
+}
+
+/// Starts a cluster with a stream, and a client runtime. Returns `None` if this machine cannot run the test.
+fn start(test: &str, plan: &ClusterSpec) -> Option<(LiveCluster, Runtime)> {
+    let cluster = or_skip(test, LiveCluster::start(plan))?;
+    let (partitions, endpoint) = (PARTITIONS.to_string(), cluster.endpoint(0));
+    let create = ["stream", "create", STREAM, "--partitions", &partitions, "--endpoint", &endpoint];
+    let created = cluster.run_cli(&create).expect("the command runs");
+    assert!(created.success && !created.text.contains("not yet confirmed"), "{}", created.text);
+    Some((cluster, client_runtime().expect("a runtime")))
+}
+
+fn options() -> GroupOptions {
+    GroupOptions::default().commit_every(Duration::from_millis(200))
+}
+
+fn group_cursor(group: &v1::Group) -> Cursor {
+    Cursor::from_bytes(&group.cursor).expect("the group's cursor is valid")
+}
+
+#[test]
+fn partitioned_regions_both_consume_until_healed() {
+    let Some((cluster, runtime)) = start("groups of regions that are cut off", &two_regions()) else { return };
+    let new_client = |number, region| GroupClient::connect(&runtime, cluster.endpoints(number), region, (STREAM, "billing"));
+    let (us, eu) = (new_client(1, "us"), new_client(2, "eu"));
+    let (handled_in_us, handled_in_eu) = (HandledLog::default(), HandledLog::default());
+    let assigned_count = Arc::new(AtomicUsize::new(0));
+    let (on_assign, on_loss) = (Arc::clone(&assigned_count), Arc::clone(&assigned_count));
+    let global = options().scope(GroupScope::Global);
+    let counted = global.clone().on_assigned(move |partitions| {
+        on_assign.fetch_add(partitions.len(), Ordering::Relaxed);
+    });
+    let counted = counted.on_lost(move |partitions| {
+        on_loss.fetch_sub(partitions.len(), Ordering::Relaxed);
+    });
+    let _active = us.join(counted, &handled_in_us);
+    eu.wait_listed();
+    let _standby = eu.join(global, &handled_in_eu);
+    let publish = |label: &str| (us.publish(label, BATCH_EVENTS), eu.publish(label, BATCH_EVENTS));
+    let (us_events, eu_events) = publish("before");
+    let mut known_to_us = [us_events, eu_events].concat();
+    handled_in_us.wait_for_all(&known_to_us);
+
+    cluster.relay.update_all(|profile| profile.up = false);
+    let cut_at = Instant::now();
+    eu.wait_for("eu goes on", |group| group.active_region == "eu");
+    print_line(&format!("apart: eu goes on {:.1?} after it was cut off", cut_at.elapsed()));
+    let (us_events, eu_events) = publish("meanwhile");
+    handled_in_us.wait_for_all(&us_events);
+    handled_in_eu.wait_for_all(&eu_events);
+    let before = group_cursor(&eu.wait_committed());
+
+    cluster.relay.update_all(|profile| profile.up = true);
+    us.wait_for("us stands by", |group| group.active_region == "eu");
+    wait_until("the member in us knows that it has nothing", TIMEOUT, || match assigned_count.load(Ordering::Relaxed) {
+        0 => Ok(()),
+        assigned_count => Err(format!("it has {assigned_count} partitions")),
+    });
+    let now = eu.wait_for("eu has the group still", |group| group.active_region == "eu");
+    assert!(group_cursor(&now).has_reached(&before), "eu went back: {now:?}");
+    handled_in_eu.wait_for_all(&us_events);
+    known_to_us.extend(us_events);
+    // Until us learns which region is active, it may receive events that eu has already handled.
+    for (rows, known_before) in [(handled_in_eu.events(), known_to_us), (handled_in_us.events(), eu_events)] {
+        let unmarked = rows.iter().find(|row| !row.may_be_repeated && known_before.contains(&row.value));
+        assert!(unmarked.is_none(), "the other region has handled it before: {unmarked:?}");
+    }
+
+    let (us_events, eu_events) = publish("after");
+    let last = [us_events, eu_events].concat();
+    handled_in_eu.wait_for_all(&last);
+    let duplicate = handled_in_us.events().into_iter().find(|row| last.contains(&row.value));
+    assert!(duplicate.is_none(), "us is to stand by: {duplicate:?}");
+}
+
+#[test]
+fn group_does_not_fail_over_while_third_region_relays() {
+    let Some((cluster, runtime)) = start("groups around a link that is cut", &ClusterSpec::default()) else { return };
+    let new_client = |number, region| GroupClient::connect(&runtime, cluster.endpoints(number), region, (STREAM, "billing"));
+    let (us, eu) = (new_client(1, "us"), new_client(2, "eu"));
+    let (handled_in_us, handled_in_eu) = (HandledLog::default(), HandledLog::default());
+    let global = options().scope(GroupScope::Global);
+    let _active = us.join(global.clone(), &handled_in_us);
+    let _standby = eu.join(global, &handled_in_eu);
+    let publish = |label: &str| [us.publish(label, BATCH_EVENTS), eu.publish(label, BATCH_EVENTS)].concat();
+    let mut published = publish("before");
+    handled_in_us.wait_for_all(&published);
+
+    for (from, to) in [(1, 2), (2, 1)] {
+        cluster.relay.update(from, to, |profile| profile.up = false);
+    }
+    let cut_at = Instant::now();
+    published.extend(publish("meanwhile"));
+    handled_in_us.wait_for_all(&published);
+    // Wait for several times the failover timeout.
+    std::thread::sleep(NO_FAILOVER_WAIT.saturating_sub(cut_at.elapsed()));
+    handled_in_us.assert_exactly(&published);
+    assert!(handled_in_eu.events().is_empty(), "eu has had the group: {:?}", handled_in_eu.events());
+}
+
+/// Handles a job. The first attempt hangs for `long` events, and requests a long retry delay for `fails` events.
+fn handle_job(job: &Job) -> impl Future<Output = Result<(), JobError>> + use<> {
+    let is_first_try_of =
+        |prefix: &[u8]| job.tries == 1 && job.value.as_ref().is_some_and(|value| value.starts_with(prefix));
+    let (is_long, fails) = (is_first_try_of(b"long"), is_first_try_of(b"fails"));
+    async move {
+        if is_long {
+            std::future::pending::<()>().await;
+        }
+        if fails { Err(JobError::retry("not now").after(LONG_DELAY)) } else { Ok(()) }
+    }
+}
+
+#[test]
+fn clock_jump_expires_no_session_lease_or_delay() {
+    let plan = ClusterSpec { fake_clocks: true, ..two_regions() };
+    let Some((mut cluster, runtime)) = start("groups under a clock that jumps", &plan) else { return };
+    let new_client = |name| GroupClient::connect(&runtime, cluster.endpoints(1), "us", (STREAM, name));
+    let (group, queue) = (new_client("billing"), new_client("mails"));
+    let (by_group, by_queue) = (HandledLog::default(), HandledLog::default());
+    let members = [group.join(options(), &by_group), group.join(options(), &by_group)];
+    let _worker = queue.spawn_worker("worker", WorkerOptions::default().lease(LONG_DELAY), &by_queue, handle_job);
+    let balanced = group.wait_for("both have their share", |group| {
+        group.members.len() == 2 && group.members.iter().all(|member| member.partitions == PARTITIONS / 2)
+    });
+    let unfinished = [group.publish("long", 1), group.publish("fails", 1)].concat();
+    queue.wait_for("one is leased, and one delayed", |queue| {
+        queue.queue_counts.as_ref().is_some_and(|counts| (counts.leased, counts.delayed) == (1, 1))
+    });
+
+    let mut published = unfinished.clone();
+    for ahead in [HOUR_SECS, 0] {
+        set_clock(&cluster, &group, ahead);
+        published.extend(group.publish(&format!("{ahead} s ahead"), BATCH_EVENTS));
+        by_group.wait_for_all(&published);
+        // Any redelivered jobs would arrive before the new ones.
+        by_queue.wait_for_all(&published);
+    }
+    by_group.assert_exactly(&published);
+    by_queue.assert_exactly(&published);
+    let after = group.wait_committed();
+    assert_eq!(
+        (after.generation, owners(&after)),
+        (balanced.generation, owners(&balanced)),
+        "nobody was given up"
+    );
+    for member in members {
+        member.leave(&runtime);
+    }
+
+    // A restarted process can measure elapsed time only by the wall clock.
+    cluster.kill(&[0]).expect("the node can be killed");
+    cluster.node(0).clock().and_then(|clock| clock.set_offset(HOUR_SECS as i64)).expect("the node has a fake clock");
+    cluster.launch(0).expect("the node starts");
+    cluster.wait_ready(0).expect("the node becomes ready");
+    wait_until("both are tried again", TIMEOUT, || {
+        let rows = by_queue.events();
+        let retried: Vec<&String> =
+            rows.iter().filter(|row| row.may_be_repeated).map(|row| &row.value).collect();
+        if unfinished.iter().all(|value| retried.contains(&value)) { Ok(()) } else { Err(format!("{retried:?}")) }
+    });
+}
+
+/// Sets the clock of the node in us `ahead` seconds ahead, and waits until the node uses it.
+fn set_clock(cluster: &LiveCluster, us: &GroupClient<'_>, ahead: u64) {
+    cluster.node(0).clock().and_then(|clock| clock.set_offset(ahead as i64)).expect("the node has a fake clock");
+    wait_until("the node lives by its clock", TIMEOUT, || {
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("the system clock is after 1970");
+        let (expected, actual) = (now.as_millis() as u64 + ahead * 1000, us.clock_ms());
+        if actual.abs_diff(expected) < CLOCK_TOLERANCE_MS { Ok(()) } else { Err(format!("{actual}, not {expected}")) }
+    });
+}

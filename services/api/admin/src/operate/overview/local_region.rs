@@ -1,0 +1,75 @@
+//! Builds this region's status report from the reports of its nodes.
+
+use futures::future::{join, join_all};
+use meridian_types::NodeId;
+use meridian_wire::{ApiError, v1};
+
+use super::legacy_nodes::legacy_lag;
+use crate::admin::Admin;
+use meridian_overview::{RegionStatusParts, sum_ingest_rates, merge_links};
+use meridian_reads::node_report::node_report;
+
+/// Returns the region's current report, with its history since `since_ms`.
+///
+/// # Errors
+/// NOT_READY if this node cannot report yet.
+pub(super) async fn region_report(admin: &Admin, since_ms: u64) -> Result<v1::RegionWord, ApiError> {
+    let mut report = current_region_report(admin).await?;
+    admin.reads().overview_state().history.lock().attach_since(since_ms, &mut report);
+    Ok(report)
+}
+
+/// Returns the region's current report.
+///
+/// # Errors
+/// As [`Gateway::region_report`].
+pub(super) async fn current_region_report(admin: &Admin) -> Result<v1::RegionWord, ApiError> {
+    admin.check_readable()?;
+    let home = admin.local_node().region.as_str();
+    let nodes = admin.node_rows().into_iter().filter(|node| node.region == home);
+    let nodes = join_all(nodes.map(|node| async move {
+        let report = fetch_node_report(admin, &node).await;
+        (node, report)
+    }));
+    let (at_risk, nodes) = join(admin.at_risk(), nodes).await;
+    let (outbound, at_risk) = at_risk?;
+    let arrivals = sum_ingest_rates(&nodes);
+    let (mut rows, mut inbound) = (Vec::new(), Vec::new());
+    for (node, report) in nodes {
+        let v1::NodeWord { usage, inbound: links, .. } = report.unwrap_or_default();
+        rows.push(v1::WorldNode { node: Some(node), usage });
+        inbound.extend(links);
+    }
+    let region = admin.region_rows().into_iter().find(|row| row.name == home).unwrap_or_default();
+    let parts = RegionStatusParts {
+        region,
+        inbound: merge_links(inbound),
+        outbound,
+        at_risk: Some(at_risk),
+        nodes: rows,
+        arrivals,
+    };
+    let history = admin.reads().overview_state().history.lock();
+    let report = parts.into_status_at(admin.clock().now().0, &history);
+    Ok(v1::RegionWord { node: admin.local_node().node.0, ..report })
+}
+
+/// Returns the status report of a node of this region, or `None` if it is unavailable.
+pub(crate) async fn fetch_node_report(admin: &Admin, node: &v1::Node) -> Option<v1::NodeWord> {
+    if node.id == admin.local_node().node.0 {
+        return Some(node_report(admin.reads()));
+    }
+    if node.live == Some(false) || node.joined == Some(false) {
+        return None;
+    }
+    let reason = match admin.reads().peers().node_status(NodeId(node.id)).await {
+        Ok(Some(report)) => return Some(report),
+        Ok(None) => match legacy_lag(&node.endpoint).await {
+            Ok(lag) => return Some(v1::NodeWord { inbound: lag.inbound, ..v1::NodeWord::default() }),
+            Err(reason) => reason,
+        },
+        Err(error) => format!("{error:?}"),
+    };
+    tracing::debug!(node = node.id, reason, "a node of this region did not report its status");
+    None
+}

@@ -1,0 +1,57 @@
+//! Implements WorldService, through which nodes of any region fetch this region's status report.
+
+use std::sync::{Arc, OnceLock};
+
+use meridian_mirror::{PeerHello, PeerValidator};
+use meridian_wire::v1::world_service_server::{WorldService, WorldServiceServer};
+use meridian_wire::{ApiError, Reason, v1};
+use tonic::{Request, Response, Status};
+
+use crate::admin::Admin;
+use crate::operate::overview::local_region::region_report;
+
+/// Serves status reports to the cluster's nodes. Rejects calls until the gateway is set.
+#[derive(Clone)]
+pub struct OverviewServer {
+    admin: Arc<OnceLock<Admin>>,
+    vetting: PeerValidator,
+}
+
+impl OverviewServer {
+    /// Creates a server for the nodes that pass `vetting`.
+    pub fn new(admin: Arc<OnceLock<Admin>>, vetting: PeerValidator) -> Self {
+        Self { admin, vetting }
+    }
+
+    /// The tonic service.
+    pub fn into_service(self) -> WorldServiceServer<Self> {
+        WorldServiceServer::new(self)
+    }
+}
+
+#[tonic::async_trait]
+impl WorldService for OverviewServer {
+    async fn tell_region(
+        &self,
+        request: Request<v1::TellRegionRequest>,
+    ) -> Result<Response<v1::RegionWord>, Status> {
+        let not_ready = || ApiError::new(Reason::NotReady, "this node has not opened its shards yet");
+        let admin = self.admin.get().ok_or_else(not_ready)?;
+        let (_, extensions, request) = request.into_parts();
+        let hello = request.from.as_ref().ok_or_else(|| {
+            ApiError::new(
+                Reason::PeerRefused,
+                "the request does not identify the sending node (no Hello message)",
+            )
+        })?;
+        let peer = PeerHello::from_inbound(hello, &extensions)?;
+        peer.check(admin.local_node())?;
+        (self.vetting)(&peer)?;
+        let node_id = admin.local_node().node;
+        if request.to_node != node_id.0 {
+            let message = format!("this is node {node_id}, not node {}", request.to_node);
+            return Err(ApiError::new(Reason::PeerRefused, message).into());
+        }
+        Ok(Response::new(region_report(admin, request.since_ms).await?))
+    }
+}

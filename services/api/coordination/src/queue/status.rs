@@ -1,0 +1,171 @@
+//! Read-only queries on a queue: its cursor, counts, workers and the status of single events.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use meridian_types::{Cursor, Hlc, Partition, StreamId, Timestamp};
+use meridian_wire::v1;
+use v1::get_queued_event_response::State;
+
+use super::jobs::{Job, KeyHash, EventPosition, JobState};
+use super::losses::Loss;
+use super::arrival_times::ArrivalTimes;
+use super::string_pool::worker_name;
+use super::{Queue, key_hash};
+use crate::group::Now;
+use crate::queue_settings::millis;
+
+impl Queue {
+    /// Returns the position before which all events are settled.
+    pub fn cursor(&self) -> Cursor {
+        let mut cursor = self.start.clone();
+        for (lane, lane_state) in &self.lanes {
+            cursor.set(lane.origin, lane.partition, lane_state.progress.floor());
+        }
+        cursor
+    }
+
+    /// Returns the number of retained, settled events after the cursor, by partition.
+    pub fn settled_after_cursor(&self) -> BTreeMap<Partition, u64> {
+        let mut settled = BTreeMap::new();
+        for (lane, lane_state) in &self.lanes {
+            *settled.entry(lane.partition).or_default() += lane_state.progress.settled_from(lane_state.retained);
+        }
+        settled
+    }
+
+    /// Returns the workers that hold leases, by name, with each one's lease count and last activity.
+    pub fn workers(&self) -> BTreeMap<Arc<str>, (u32, Instant)> {
+        let mut by_name: BTreeMap<Arc<str>, (u32, Instant)> = BTreeMap::new();
+        for (worker, leases, last_seen) in self.jobs.workers() {
+            let entry = by_name.entry(worker_name(worker).into()).or_insert((0, last_seen));
+            *entry = (entry.0 + leases, entry.1.max(last_seen));
+        }
+        by_name
+    }
+
+    /// Returns the worker that polled last, and the time of that poll.
+    pub fn last_poll(&self) -> Option<(&str, Instant)> {
+        self.last_poll.as_ref().map(|(worker, polled_at)| (worker_name(worker), *polled_at))
+    }
+
+    /// Time since workers last used the queue. Zero if unknown, and while dead letters are pending: a takeover would publish them twice.
+    pub fn idle_time(&self, now: Now) -> Duration {
+        let since = self.last_active.filter(|_| !self.has_failed_jobs());
+        since.map_or(Duration::ZERO, |since| now.instant.saturating_duration_since(since))
+    }
+
+    /// Whether any jobs are waiting to be dead-lettered.
+    pub fn has_failed_jobs(&self) -> bool {
+        !self.jobs.failed().is_empty()
+    }
+
+    /// Whether the queue has no jobs, and therefore no timers.
+    pub fn is_idle(&self) -> bool {
+        self.jobs.is_empty()
+    }
+
+    /// Returns the earliest deadline of any lease or delay.
+    pub fn next_timer(&self) -> Option<Instant> {
+        self.jobs.next_timer()
+    }
+
+    /// Returns the queue's counts by state. Dead letters in streams for which `is_deleted` holds count as lost.
+    pub fn counts(&self, is_deleted: impl Fn(StreamId) -> bool) -> v1::QueueCounts {
+        let (job_counts, failed) = (self.jobs.counts(), self.jobs.failed().len() as u64);
+        let lost = self.dead_letters.streams.iter().filter(|(stream, _)| is_deleted(**stream));
+        let lost: u64 = lost.map(|(_, record)| record.remaining()).sum();
+        v1::QueueCounts {
+            leased: job_counts.leased,
+            delayed: job_counts.delayed,
+            behind_keys: self.keys.blocked_count() as u64,
+            dead: self.dead_letter_count() - lost + failed,
+            redriven: job_counts.redriven,
+            lost,
+            dropped: self.dropped_count(),
+        }
+    }
+
+    /// Returns the active event of `key`, if it blocks the event at `position`.
+    fn blocking_event(&self, position: EventPosition, key: Option<KeyHash>) -> Option<EventPosition> {
+        let first = key.filter(|_| self.settings.ordered_by_key).and_then(|key| self.keys.first(key));
+        first.filter(|first| *first != position)
+    }
+
+    /// Returns an event's status. The queue does not know whether a settled event was dead-lettered, or whether a
+    /// waiting event exists.
+    pub fn event_status(&self, position: EventPosition) -> v1::GetQueuedEventResponse {
+        if let Some(loss) = self.loss(position) {
+            let reason = match loss {
+                Loss::Certain => {
+                    "the event was removed by retention, a trim or a skipped transaction before a worker \
+                     processed it"
+                }
+                Loss::Possible => {
+                    "retention or a trim deleted unprocessed events near this offset; the queue no \
+                     longer records whether this event was among them"
+                }
+            };
+            let (state, reason) = (State::Lost.into(), reason.to_owned());
+            return v1::GetQueuedEventResponse { state, reason, ..Default::default() };
+        }
+        if let Some(job) = self.jobs.get(&position) {
+            return self.job_status(position, &job);
+        }
+        if self.is_settled(position) {
+            return v1::GetQueuedEventResponse { state: State::Done.into(), ..Default::default() };
+        }
+        let buffered = || {
+            let buffered = &self.lanes.get(&position.lane)?.buffer;
+            let index = buffered.binary_search_by_key(&position.offset.0, |content| content.event.offset).ok()?;
+            key_hash(buffered[index].event.key.as_ref())
+        };
+        let key = self.blocked.get(&position).map(|blocked| blocked.key).or_else(buffered);
+        waiting_status(self.blocking_event(position, key), v1::GetQueuedEventResponse::default())
+    }
+
+    /// Returns the end of an untried event's delivery delay, or `None` if the event is not delayed.
+    pub fn delayed_until(&self, position: EventPosition, stored_at: Hlc, now: Now) -> Option<Timestamp> {
+        let no_arrivals = ArrivalTimes::default();
+        let arrivals = self.lanes.get(&position.lane).map_or(&no_arrivals, |lane_state| &lane_state.arrivals);
+        let until = arrivals.waiting_since(position.offset, stored_at, now) + self.settings.delay;
+        let remaining = until.saturating_duration_since(now.instant);
+        (!remaining.is_zero()).then(|| Timestamp(now.time.0 + millis(remaining)))
+    }
+
+    fn job_status(&self, position: EventPosition, job: &Job) -> v1::GetQueuedEventResponse {
+        let status = v1::GetQueuedEventResponse {
+            tries: job.tries.into(),
+            reason: self.jobs.text(job.reason).to_owned(),
+            ..v1::GetQueuedEventResponse::default()
+        };
+        match job.state {
+            JobState::Waiting | JobState::Expired { .. } => waiting_status(self.blocking_event(position, job.key), status),
+            JobState::Leased { worker, until } => v1::GetQueuedEventResponse {
+                state: State::Leased.into(),
+                worker: worker_name(self.jobs.text(worker)).to_owned(),
+                until_ms: self.jobs.clock.wall_time(until).0,
+                ..status
+            },
+            JobState::Delayed { until } => v1::GetQueuedEventResponse {
+                state: State::Delayed.into(),
+                until_ms: self.jobs.clock.wall_time(until).0,
+                ..status
+            },
+            JobState::Failed => v1::GetQueuedEventResponse { state: State::Dead.into(), ..status },
+        }
+    }
+}
+
+fn waiting_status(first: Option<EventPosition>, status: v1::GetQueuedEventResponse) -> v1::GetQueuedEventResponse {
+    match first {
+        None => v1::GetQueuedEventResponse { state: State::Waiting.into(), ..status },
+        Some(first) => v1::GetQueuedEventResponse {
+            state: State::BehindKey.into(),
+            behind: Some(first.offset.0),
+            behind_lane: Some(first.lane.into()),
+            ..status
+        },
+    }
+}

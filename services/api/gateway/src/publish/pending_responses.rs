@@ -1,0 +1,344 @@
+//! Tracks the pending responses of a PublishBatches stream, for shards that this node leads.
+//!
+//! Each response is sent once: by the shard's task, on the report of the last required region, or at its deadline. None
+//! needs its own task, timer or channel.
+
+use std::cmp::{Ordering, Reverse};
+use std::collections::BinaryHeap;
+use std::pin::Pin;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use meridian_mirror::DurabilityWaiter;
+use meridian_shard::{Ack, PublishError, Rejection, Reply};
+use meridian_wire::{ApiError, v1};
+use parking_lot::Mutex;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, Sleep, sleep_until};
+
+use crate::gateway::Gateway;
+use crate::gateway::usage_counters::PendingBatchUsage;
+use crate::publish::batch::{BatchMemory, deadline_exceeded, publish_error};
+use crate::publish::durability::FramePosition;
+use crate::publish::sent_batch::SentBatch;
+
+/// Sent responses are purged from the deadline heap when it has twice this many entries.
+const CLEANUP_THRESHOLD: usize = 1024;
+/// Interval at which an ended stream checks whether responses are still pending.
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A response that has not been sent yet, with its reserved slot in the stream.
+pub(crate) struct PendingResponse {
+    pub gateway: Gateway,
+    permit: mpsc::OwnedPermit<v1::PublishBatchesResponse>,
+    request_id: u64,
+    /// The stream's partition count, or 0 if unknown.
+    pub partitions: u32,
+    /// Set once the batch is stored locally and is waiting for other regions.
+    stored: Option<StoredBatch>,
+    _in_flight: Arc<()>,
+}
+
+struct StoredBatch {
+    published: v1::PublishedBatch,
+    frame: FramePosition,
+    regions: u32,
+}
+
+impl PendingResponse {
+    /// Creates the pending response to a request. It holds `in_flight` until it is sent.
+    pub fn new(
+        gateway: Gateway,
+        permit: mpsc::OwnedPermit<v1::PublishBatchesResponse>,
+        request_id: u64,
+        in_flight: Arc<()>,
+    ) -> Self {
+        Self { gateway, permit, request_id, partitions: 0, stored: None, _in_flight: in_flight }
+    }
+
+    pub fn send(self, result: Result<v1::PublishedBatch, ApiError>) {
+        use v1::publish_batches_response::Result as Answer;
+        let result = match result {
+            Ok(published) => Answer::Published(published),
+            Err(error) => {
+                self.gateway.record_rejection(&error);
+                Answer::Error(error.into())
+            }
+        };
+        self.permit.send(v1::PublishBatchesResponse {
+            request_id: self.request_id,
+            result: Some(result),
+            partitions: self.partitions,
+        });
+    }
+}
+
+impl PendingResponse {
+    /// Acknowledges the batch with the regions that store it so far.
+    fn send_stored(self, stored: StoredBatch) {
+        let StoredBatch { mut published, frame, regions } = stored;
+        if let Some(first) = &mut published.first {
+            self.gateway.fill_regions(first, frame, regions);
+        }
+        self.send(Ok(published));
+    }
+}
+
+impl Expiring for PendingResponse {
+    fn expire(mut self) {
+        match self.stored.take() {
+            Some(stored) => self.send_stored(stored),
+            None => self.send(Err(deadline_exceeded())),
+        }
+    }
+}
+
+/// A response that waits for other regions. [`Deadlines`] owns it: a strong reference would form a cycle, because the
+/// response holds the gateway, which holds the board that holds this waiter.
+struct ResponseWaiter(Weak<Mutex<Option<PendingResponse>>>);
+
+impl DurabilityWaiter for ResponseWaiter {
+    fn is_waiting(&self) -> bool {
+        self.0.upgrade().is_some_and(|response| response.lock().is_some())
+    }
+
+    fn notify(self: Box<Self>) {
+        let pending = self.0.upgrade().and_then(|response| response.lock().take());
+        if let Some(pending) = pending {
+            pending.expire();
+        }
+    }
+}
+
+/// A response shared by the shard and its deadline. `None` once it has been sent.
+type SharedResponse<O> = Arc<Mutex<Option<O>>>;
+
+/// The callback through which a shard replies to a batch. It holds the batch's permits until the shard is done with it.
+pub(crate) struct BatchReply {
+    response: SharedResponse<PendingResponse>,
+    sent: SentBatch,
+    usage: Option<PendingBatchUsage>,
+    _memory: BatchMemory,
+}
+
+impl BatchReply {
+    pub fn new(
+        response: SharedResponse<PendingResponse>,
+        sent: SentBatch,
+        usage: Option<PendingBatchUsage>,
+        memory: BatchMemory,
+    ) -> Self {
+        Self { response, sent, usage, _memory: memory }
+    }
+
+    fn send(&self, result: Result<Ack, Rejection>) {
+        match result {
+            Ok(ack) if self.sent.regions > 1 => self.wait_for_regions(ack),
+            result => self.send_now(result),
+        }
+    }
+
+    /// Defers the response until enough regions store the batch. Its deadline still applies.
+    fn wait_for_regions(&self, ack: Ack) {
+        let mut response = self.response.lock();
+        let Some(pending) = response.as_mut() else { return };
+        let (gateway, regions) = (pending.gateway.clone(), self.sent.regions);
+        let frame = gateway.frame_of(&ack);
+        match gateway.complete_publish(Ok(ack), &self.sent) {
+            Ok(published) => pending.stored = Some(StoredBatch { published, frame, regions }),
+            Err(_) => return,
+        }
+        drop(response);
+        let waiter = Box::new(ResponseWaiter(Arc::downgrade(&self.response)));
+        gateway.durable_board().notify_when_durable(frame.shard, frame.seq, regions as usize - 1, waiter);
+    }
+
+    fn send_now(&self, result: Result<Ack, Rejection>) {
+        let pending = self.response.lock().take();
+        if let Some(pending) = pending {
+            let published = pending.gateway.complete_publish(result, &self.sent);
+            pending.send(published);
+        }
+    }
+}
+
+impl Reply for BatchReply {
+    fn is_awaited(&self) -> bool {
+        self.response.lock().is_some()
+    }
+
+    fn complete(mut self: Box<Self>, result: Result<Ack, Rejection>) {
+        if let Some(usage) = self.usage.take() {
+            usage.complete(&result);
+        }
+        self.send(result);
+    }
+}
+
+impl Drop for BatchReply {
+    fn drop(&mut self) {
+        let pending = self.response.lock().take_if(|pending| pending.stored.is_none());
+        if let Some(pending) = pending {
+            pending.send(Err(publish_error(PublishError::Stopped)));
+        }
+    }
+}
+
+/// A value that acts when its deadline passes.
+pub(crate) trait Expiring {
+    /// Called when the deadline has passed.
+    fn expire(self);
+}
+
+/// The deadlines of pending responses.
+pub(crate) struct Deadlines<O> {
+    heap: BinaryHeap<Reverse<Expiry<O>>>,
+    /// Fires at the earliest deadline, or before.
+    timer: Option<Pin<Box<Sleep>>>,
+}
+
+struct Expiry<O> {
+    deadline: Instant,
+    response: SharedResponse<O>,
+}
+
+impl<O> Ord for Expiry<O> {
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.deadline.cmp(&other.deadline)
+    }
+}
+
+impl<O> PartialOrd for Expiry<O> {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl<O> PartialEq for Expiry<O> {
+    fn eq(&self, other: &Self) -> bool {
+        self.deadline == other.deadline
+    }
+}
+
+impl<O> Eq for Expiry<O> {}
+
+impl<O> Expiry<O> {
+    fn is_sent(&self) -> bool {
+        self.response.lock().is_none()
+    }
+}
+
+impl<O> Default for Deadlines<O> {
+    fn default() -> Self {
+        Self { heap: BinaryHeap::new(), timer: None }
+    }
+}
+
+impl<O: Expiring> Deadlines<O> {
+    /// Adds a pending response that expires at `deadline`.
+    pub fn insert(&mut self, pending: O, deadline: Instant) -> SharedResponse<O> {
+        let response = Arc::new(Mutex::new(Some(pending)));
+        self.heap.push(Reverse(Expiry {  deadline, response: response.clone() }));
+        response
+    }
+
+    /// Returns the earliest deadline of a response that is still pending.
+    fn earliest(&mut self) -> Option<Instant> {
+        while self.heap.peek().is_some_and(|Reverse(entry)| entry.is_sent()) {
+            self.heap.pop();
+        }
+        // A pending entry at the top of the heap hides the sent ones below it.
+        if self.heap.len() > 2 * CLEANUP_THRESHOLD {
+            self.heap.retain(|Reverse(entry)| !entry.is_sent());
+        }
+        self.heap.peek().map(|Reverse(entry)| entry.deadline)
+    }
+
+    fn expire(&mut self, now: Instant) {
+        while self.earliest().is_some_and(|at| at <= now) {
+            let pending = self.heap.pop().and_then(|Reverse(entry)| entry.response.lock().take());
+            if let Some(pending) = pending {
+                pending.expire();
+            }
+        }
+    }
+
+    /// Awaits `future`, expiring responses in the meantime.
+    pub async fn run_during<T>(&mut self, future: impl Future<Output = T>) -> T {
+        tokio::pin!(future);
+        loop {
+            tokio::select! {
+                biased;
+                future = &mut future => return future,
+                () = self.expire_next() => {}
+            }
+        }
+    }
+
+    /// Waits for the earliest deadline and expires all entries that are due. Never resolves if there are no entries.
+    pub async fn expire_next(&mut self) {
+        let Some(first) = self.earliest() else { return std::future::pending().await };
+        let timer = self.timer.get_or_insert_with(|| Box::pin(sleep_until(first)));
+        if timer.is_elapsed() || timer.deadline() > first {
+            timer.as_mut().reset(first);
+        }
+        timer.as_mut().await;
+        self.expire(Instant::now());
+    }
+
+    /// Expires entries as they become due, until none is pending.
+    pub async fn drain(mut self) {
+        while let Some(first) = self.earliest() {
+            sleep_until(first.min(Instant::now() + DRAIN_POLL_INTERVAL)).await;
+            self.expire(Instant::now());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    struct ExpiryCounter(Arc<Mutex<u32>>);
+
+    impl Expiring for ExpiryCounter {
+        fn expire(self) {
+            *self.0.lock() += 1;
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn overdue_entries_expire_once() {
+        let (expired, started) = (Arc::new(Mutex::new(0)), Instant::now());
+        let at = |millis| started + Duration::from_millis(millis);
+        let mut deadlines = Deadlines::default();
+        let mut insert = |millis| deadlines.insert(ExpiryCounter(expired.clone()), at(millis));
+        let (last, first, completed) = (insert(3000), insert(10), insert(20));
+        drop(completed.lock().take());
+        deadlines.expire_next().await;
+        assert_eq!((Instant::now() - started, *expired.lock()), (Duration::from_millis(10), 1));
+        assert!(first.lock().is_none() && last.lock().is_some());
+        // A later entry may have an earlier deadline.
+        let sooner = deadlines.insert(ExpiryCounter(expired.clone()), at(500));
+        deadlines.expire_next().await;
+        assert_eq!((Instant::now() - started, *expired.lock()), (Duration::from_millis(500), 2));
+        assert!(sooner.lock().is_none());
+        deadlines.drain().await;
+        assert_eq!((Instant::now() - started, *expired.lock()), (Duration::from_millis(3000), 3));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn completed_entries_are_removed_behind_pending_one() {
+        let expired = Arc::new(Mutex::new(0));
+        let mut deadlines = Deadlines::default();
+        let soon = Instant::now() + Duration::from_secs(1);
+        let _pending = deadlines.insert(ExpiryCounter(expired.clone()), soon);
+        for _ in 0..10 * CLEANUP_THRESHOLD {
+            drop(deadlines.insert(ExpiryCounter(expired.clone()), soon + Duration::from_secs(1)).lock().take());
+            assert_eq!(deadlines.earliest(), Some(soon));
+            assert!(deadlines.heap.len() <= 2 * CLEANUP_THRESHOLD);
+        }
+        deadlines.drain().await;
+        assert_eq!(*expired.lock(), 1);
+    }
+}

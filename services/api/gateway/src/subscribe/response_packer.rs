@@ -1,0 +1,136 @@
+//! Packs small responses into one chunk to save wake-ups between tasks. Responses already encoded for another reader
+//! are copied instead of encoded again. Performs no I/O.
+
+use bytes::Bytes;
+use meridian_types::{Lane, Offset};
+use meridian_wire::v1;
+use v1::subscribe_response::Response as Out;
+
+use crate::gateway::shared_readers::{StreamReaders, CopiedResponses, ResponseForm};
+use crate::subscribe::delivery_format::RESPONSE_OVERHEAD_BYTES;
+use crate::subscribe::time_filter::Selection;
+use meridian_transport::byte_budget::BytePermit;
+
+/// Maximum size of a chunk, unless it consists of a single larger response.
+const MAX_CHUNK_BYTES: usize = 64 * 1024;
+
+/// Encoded responses with their gRPC prefixes, and the permit for their memory.
+pub(crate) type ResponseChunk = (Bytes, BytePermit);
+
+/// Accumulates encoded responses, one lane after another.
+#[derive(Debug, Default)]
+pub(crate) struct ResponsePacker {
+    buffer: Vec<u8>,
+    /// The permit of all batches that were not sent yet.
+    permit: BytePermit,
+    /// The part of `permit` that is released with the next chunk.
+    packed_bytes: u64,
+    /// Estimate of the bytes still to be added for the current lane.
+    expected_bytes: usize,
+    /// A skipped range that is not encoded yet, because it may still be extended.
+    pending_skip: Option<v1::Skipped>,
+    /// The buffer offset and content size of the responses to share with other readers. `None` once any of them has
+    /// been taken.
+    share_start: Option<(usize, u64)>,
+}
+
+impl ResponsePacker {
+    /// Starts a lane whose responses total about `bytes`. `permit` covers its batches.
+    pub fn start_lane(&mut self, permit: BytePermit, bytes: usize) {
+        self.flush_skip(None);
+        self.permit.merge(permit);
+        self.expected_bytes = bytes;
+    }
+
+    /// Finishes a lane, and releases the permit for batches that produced no response.
+    pub fn finish_lane(&mut self) {
+        self.packed_bytes = self.packed_bytes.min(self.permit.bytes());
+        drop(self.permit.split(self.permit.bytes() - self.packed_bytes));
+    }
+
+    /// Adds a response with `bytes` of content. Returns the previous chunk if the response does not fit in it.
+    pub fn add(&mut self, response: Out, bytes: usize) -> Option<ResponseChunk> {
+        if let Out::Skipped(new_skip) = response {
+            match &mut self.pending_skip {
+                Some(skipped) if skipped.next == new_skip.first => skipped.next = new_skip.next,
+                _ => self.flush_skip(Some(new_skip)),
+            }
+            return None;
+        }
+        self.flush_skip(None);
+        let is_full = !self.buffer.is_empty() && self.buffer.len() + bytes > MAX_CHUNK_BYTES;
+        let full_chunk = if is_full { self.take() } else { None };
+        let size = bytes + RESPONSE_OVERHEAD_BYTES;
+        if self.buffer.is_empty() {
+            self.buffer.reserve(self.expected_bytes.min(MAX_CHUNK_BYTES).max(size));
+        }
+        self.expected_bytes = self.expected_bytes.saturating_sub(size);
+        let response = v1::SubscribeResponse { response: Some(response) };
+        meridian_wire::frame_into(&response, &mut self.buffer);
+        if let Some((_, content)) = &mut self.share_start {
+            *content += bytes as u64;
+        }
+        full_chunk
+    }
+
+    /// Copies the responses for leading batches that another reader has already encoded, as far as they fit.
+    pub fn add_shared(&mut self, audience: &StreamReaders, key: (Lane, ResponseForm), batches: &[Selection]) -> CopiedResponses {
+        if batches.first().and_then(Selection::whole_range).is_none() {
+            return CopiedResponses::default();
+        }
+        self.flush_skip(None);
+        if self.buffer.is_empty() {
+            self.buffer.reserve(self.expected_bytes.min(MAX_CHUNK_BYTES));
+        }
+        let old_len = self.buffer.len();
+        let whole = batches.iter().map_while(Selection::whole_range);
+        let copied = audience.copy_cached(key, whole, MAX_CHUNK_BYTES.saturating_sub(old_len), &mut self.buffer);
+        self.expected_bytes = self.expected_bytes.saturating_sub(self.buffer.len() - old_len);
+        copied
+    }
+
+    /// Marks the start of a batch's responses that will be shared with other readers.
+    pub fn start_sharing(&mut self) {
+        self.flush_skip(None);
+        self.share_start = Some((self.buffer.len(), 0));
+    }
+
+    /// Shares the responses added since `start_sharing`, if they are all still buffered.
+    pub fn finish_sharing(&mut self, audience: &StreamReaders, key: (Lane, ResponseForm), batch: (Offset, Offset)) {
+        if let Some((start, content)) = self.share_start.take() {
+            audience.cache_responses(key, batch, &self.buffer[start..], content);
+        }
+    }
+
+    /// Encodes the pending skipped range and replaces it with `next`.
+    fn flush_skip(&mut self, next: Option<v1::Skipped>) {
+        if let Some(skipped) = std::mem::replace(&mut self.pending_skip, next) {
+            let response = v1::SubscribeResponse { response: Some(Out::Skipped(skipped)) };
+            meridian_wire::frame_into(&response, &mut self.buffer);
+        }
+    }
+
+    /// Records that a batch of `bytes` has been fully packed.
+    pub fn mark_packed(&mut self, bytes: u64) {
+        self.packed_bytes += bytes;
+    }
+
+    /// Takes the responses added since the last call.
+    pub fn take(&mut self) -> Option<ResponseChunk> {
+        self.flush_skip(None);
+        self.share_start = None;
+        if self.buffer.is_empty() {
+            return None;
+        }
+        let mut buffer = std::mem::take(&mut self.buffer);
+        // HTTP/2 may retain this allocation but accounts only for its length.
+        if buffer.capacity() > 2 * buffer.len() {
+            buffer.shrink_to_fit();
+        }
+        Some((buffer.into(), self.permit.split(std::mem::take(&mut self.packed_bytes))))
+    }
+}
+
+#[cfg(test)]
+#[path = "response_packer_tests.rs"]
+mod tests;

@@ -1,0 +1,169 @@
+//! Tests that readers of a lane receive the same responses regardless of which of them encodes a batch.
+
+use meridian_batch::{BatchBuilder, Codec, Event, stamped};
+use meridian_types::{LogEpoch, Origin, Partition, RegionId, StreamId, Timestamp};
+use meridian_wire::v1::subscribe_start::Format;
+use meridian_wire::{GRPC_PREFIX_BYTES, decode};
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
+
+use super::*;
+use crate::gateway::shared_readers::SharedReaders;
+use crate::subscribe::delivery_format::{DeliveryFormat, ResponsePart, skipped_response, batch_response};
+use meridian_reads::lane_read::LaneBatch;
+use meridian_transport::byte_budget::ByteBudget;
+
+const LANE: Lane = Lane { stream: StreamId(1), partition: Partition(7), origin: Origin::first(RegionId(3)) };
+
+fn decode_messages(mut framed: Bytes) -> Vec<v1::SubscribeResponse> {
+    let mut messages = Vec::new();
+    while !framed.is_empty() {
+        let prefix = framed.split_to(GRPC_PREFIX_BYTES);
+        let len = u32::from_be_bytes(prefix[1..].try_into().unwrap());
+        messages.push(decode(framed.split_to(len as usize)).unwrap());
+    }
+    messages
+}
+
+/// Generates mostly small batches with an occasional large one.
+fn random_batches(rng: &mut StdRng) -> Vec<LaneBatch> {
+    let mut batches: Vec<LaneBatch> = Vec::new();
+    for hlc in 0..60 {
+        let mut builder = BatchBuilder::new(if rng.random_bool(0.5) { Codec::None } else { Codec::Lz4 });
+        let bytes = if rng.random_bool(0.05) { 30_000 } else { rng.random_range(0..1000) };
+        for _ in 0..rng.random_range(1..4) {
+            let value = Some(Bytes::from(vec![hlc as u8; bytes]));
+            let timestamp = Timestamp(rng.random_range(0..100));
+            builder.push(&Event { value, timestamp, ..Event::default() }).unwrap();
+        }
+        let base = batches.last().map_or(Offset(0), LaneBatch::next);
+        let events = builder.events();
+        let batch = stamped(builder.build().unwrap(), base, LogEpoch(1));
+        batches.push(LaneBatch { base, events, hlc, batch, fate: Default::default() });
+    }
+    batches
+}
+
+fn parts(format: DeliveryFormat, batch: &LaneBatch) -> Vec<ResponsePart> {
+    if format.sends_whole(batch) {
+        return vec![batch_response(LANE, batch.clone(), batch.base)];
+    }
+    format.split(LANE, batch.clone(), batch.base).unwrap().map(Result::unwrap).collect()
+}
+
+/// The responses that a reader receives and the credit they cost.
+#[derive(Debug, PartialEq)]
+struct ReaderOutput {
+    messages: Vec<v1::SubscribeResponse>,
+    credit: u64,
+}
+
+/// Returns the output of a reader that encodes every batch itself.
+fn encode_alone(format: DeliveryFormat, batches: &[LaneBatch]) -> ReaderOutput {
+    let mut output = ReaderOutput { messages: Vec::new(), credit: 0 };
+    for part in batches.iter().flat_map(|batch| parts(format, batch)) {
+        output.messages.push(v1::SubscribeResponse { response: Some(part.response) });
+        output.credit += part.credit;
+    }
+    output
+}
+
+/// Returns the output of a reader that shares responses with others, and how many batches it encoded itself.
+fn encode_shared(audience: &StreamReaders, format: DeliveryFormat, batches: &[LaneBatch]) -> (ReaderOutput, usize) {
+    let form = format.shared_form().map(|form| (LANE, form));
+    let next: Vec<_> = batches.iter().map(|batch| Selection::Deliver(batch.clone(), batch.base)).collect();
+    let mut packer = ResponsePacker::default();
+    packer.start_lane(BytePermit::default(), batches.iter().map(|batch| batch.batch.len()).sum());
+    let (mut sent, mut credit, mut index, mut encoded) = (Vec::new(), 0, 0, 0);
+    loop {
+        if let Some(form) = form {
+            let copied = packer.add_shared(audience, form, &next[index..]);
+            (credit, index) = (credit + copied.credit, index + copied.batches);
+        }
+        let Some(batch) = batches.get(index) else { break };
+        if form.is_some() {
+            packer.start_sharing();
+        }
+        for part in parts(format, batch) {
+            credit += part.credit;
+            let chunk = packer.add(part.response, part.credit as usize);
+            sent.extend(chunk.into_iter().flat_map(|(chunk, _)| chunk));
+        }
+        if let Some(form) = form {
+            packer.finish_sharing(audience, form, (batch.base, batch.next()));
+        }
+        (index, encoded) = (index + 1, encoded + 1);
+    }
+    sent.extend(packer.take().into_iter().flat_map(|(last, _)| last));
+    (ReaderOutput { messages: decode_messages(sent.into()), credit }, encoded)
+}
+
+#[test]
+fn readers_with_same_format_share_encoded_responses() {
+    let format = |start: v1::SubscribeStart| DeliveryFormat::from_request(&start).unwrap();
+    let events = v1::SubscribeStart { format: Format::Events.into(), ..Default::default() };
+    let formats = [
+        format(v1::SubscribeStart::default()),
+        format(v1::SubscribeStart { max_message_bytes: 5 << 20, ..Default::default() }),
+        format(events.clone()),
+        format(v1::SubscribeStart { not_before_ms: Some(50), ..events }),
+    ];
+    for seed in 0..20 {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let (audience, batches) = (SharedReaders::default().join(LANE.stream), random_batches(&mut rng));
+        let mut readers: Vec<_> = formats.iter().cycle().take(16).map(|format| (*format, 0)).collect();
+        let (mut total, mut encoded) = (0, 0);
+        for end in 1..=batches.len() {
+            for (format, next) in &mut readers {
+                if end < batches.len() && rng.random_bool(0.7) {
+                    continue;
+                }
+                let new_batches = &batches[std::mem::replace(next, end)..end];
+                let (output, self_encoded) = encode_shared(&audience, *format, new_batches);
+                assert_eq!(output, encode_alone(*format, new_batches), "seed {seed}");
+                (total, encoded) = (total + new_batches.len(), encoded + self_encoded);
+            }
+        }
+        // A quarter of the readers encode everything, and every reader encodes the large batches.
+        assert!(3 * encoded < 2 * total, "seed {seed}: {encoded} of {total}");
+    }
+}
+
+#[test]
+fn packs_lanes_and_permits_together() {
+    let budget = ByteBudget::new(1000);
+    let other = Lane { partition: Partition(8), ..LANE };
+    let batch = |bytes| LaneBatch {
+        base: Offset(5),
+        events: 2,
+        hlc: 1,
+        batch: vec![1; bytes].into(),
+        fate: Default::default(),
+    };
+    let mut packer = ResponsePacker::default();
+    packer.start_lane(budget.try_acquire(100).unwrap(), 100);
+    assert!(packer.add(skipped_response(LANE, Offset(0), Offset(5)).response, 0).is_none());
+    assert!(packer.add(batch_response(LANE, batch(60), Offset(5)).response, 60).is_none());
+    packer.mark_packed(60);
+    assert!(packer.add(skipped_response(LANE, Offset(7), Offset(9)).response, 0).is_none());
+    packer.finish_lane();
+    assert_eq!(budget.used(), 60, "the rest was read for nothing");
+    packer.start_lane(budget.try_acquire(50).unwrap(), 50);
+    assert!(packer.add(skipped_response(other, Offset(9), Offset(10)).response, 0).is_none());
+    assert!(packer.add(batch_response(other, batch(50), Offset(5)).response, 50).is_none());
+    packer.mark_packed(50);
+    packer.finish_lane();
+    let (chunk, permit) = packer.take().unwrap();
+    assert_eq!((permit.bytes(), budget.used()), (110, 110));
+    let expected = [
+        skipped_response(LANE, Offset(0), Offset(5)),
+        batch_response(LANE, batch(60), Offset(5)),
+        skipped_response(LANE, Offset(7), Offset(9)),
+        skipped_response(other, Offset(9), Offset(10)),
+        batch_response(other, batch(50), Offset(5)),
+    ];
+    let expected = expected.map(|part| v1::SubscribeResponse { response: Some(part.response) });
+    assert_eq!(decode_messages(chunk), expected);
+    drop(permit);
+    assert!(packer.take().is_none() && budget.used() == 0);
+}

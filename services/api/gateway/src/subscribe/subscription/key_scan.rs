@@ -1,0 +1,232 @@
+//! Builds the key index of a latest-by-key subscription. It scans all unread events first, and some already read events
+//! when lanes arrive late.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::TryFutureExt as _;
+use meridian_types::limits::BATCH_BYTES;
+use meridian_types::{Cursor, Hlc, Lane, Offset};
+use meridian_wire::{ApiError, Reason};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::{CloseReason, Subscription};
+use crate::gateway::Gateway;
+use crate::subscribe::pending_repairs::PendingRepairs;
+use crate::subscribe::newest_by_key::NewestByKey;
+use crate::subscribe::response_packer::ResponseChunk;
+use meridian_reads::routed_read::read_in_region;
+use meridian_reads::extents::Extent;
+use meridian_reads::lane_read::{LaneBatch, LaneRead, committed_view, read_with_permit};
+use meridian_transport::byte_budget::BytePermit;
+use meridian_transport::response_stream::ResponseStream;
+
+/// How long to wait for this region to receive events that the reader already read in another region.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The key index and scan progress of a latest-by-key subscription.
+pub(super) struct KeyIndex {
+    newest: Arc<Mutex<NewestByKey>>,
+    /// For each lane, the events before the start cursor that are not indexed yet.
+    unindexed: Vec<UnindexedRange>,
+    /// The scan that must finish before more events are delivered.
+    pending_scan: Option<Scan>,
+}
+
+/// The events `[start, indexed_from)` of a lane, which the reader has read but which are not indexed.
+struct UnindexedRange {
+    lane: Lane,
+    start: Offset,
+    indexed_from: Offset,
+}
+
+enum Scan {
+    /// Scans the events after the reader's cursor.
+    Unread,
+    /// Scans the already read events that were stored at or after this HLC.
+    Since(Hlc),
+}
+
+impl KeyIndex {
+    pub fn new(newest: NewestByKey) -> Self {
+        Self { newest: Arc::new(Mutex::new(newest)), unindexed: Vec::new(), pending_scan: Some(Scan::Unread) }
+    }
+
+    pub fn newest(&self) -> Arc<Mutex<NewestByKey>> {
+        self.newest.clone()
+    }
+
+    pub fn needs_scan(&self) -> bool {
+        self.pending_scan.is_some()
+    }
+
+    /// Schedules a scan if one is needed before `batches` can be delivered, and returns whether it did.
+    pub fn needs_scan_before(&mut self, batches: &[LaneBatch]) -> bool {
+        let first = batches.iter().find(|batch| batch.events > 0);
+        let since = first.and_then(|first| self.newest.lock().required_lookback(Hlc(first.hlc)));
+        self.pending_scan = since.map(Scan::Since);
+        self.needs_scan()
+    }
+}
+
+impl Subscription {
+    /// Runs the pending scan, sending keepalive marks meanwhile.
+    pub(super) async fn scan_keys(&mut self, out: &ResponseStream<ResponseChunk>) -> Result<(), CloseReason> {
+        let Some(keys) = &mut self.keys else { return Ok(()) };
+        let Some(scan) = keys.pending_scan.take() else { return Ok(()) };
+        let scanner = KeyScanner { gateway: self.gateway.clone(), newest: keys.newest() };
+        let (unindexed, cursor) = (std::mem::take(&mut keys.unindexed), self.plan.cursor().clone());
+        let mut scan_future = Box::pin(async move {
+            match scan {
+                Scan::Unread => scanner.scan_unread(cursor).await,
+                Scan::Since(since) => scanner.scan_since(since, unindexed).await,
+            }
+        });
+        let unindexed = loop {
+            tokio::select! {
+                result = &mut scan_future => break result?,
+                () = out.sender.closed() => return Err(CloseReason::Disconnected),
+                () = tokio::time::sleep_until(self.next_keepalive_at()) => {
+                    let mark = self.build_mark();
+                    self.send_keepalive(out, mark);
+                }
+            }
+        };
+        if let Some(keys) = &mut self.keys {
+            keys.unindexed = unindexed;
+        }
+        Ok(())
+    }
+}
+
+struct KeyScanner {
+    gateway: Gateway,
+    newest: Arc<Mutex<NewestByKey>>,
+}
+
+impl KeyScanner {
+    /// Indexes all events from `cursor` up to any open transaction. Events beyond that are treated as future events.
+    /// Returns the ranges before the cursor.
+    async fn scan_unread(self, cursor: Cursor) -> Result<Vec<UnindexedRange>, ApiError> {
+        let mut unindexed = Vec::new();
+        for extent in self.extents_covering(&cursor).await? {
+            let Extent { lane, start, end, .. } = extent;
+            let indexed_from = cursor.next(lane.origin, lane.partition).max(start);
+            self.index_range(lane, indexed_from, self.gateway.reads().blocked_at(&extent).unwrap_or(end)).await?;
+            unindexed.push(UnindexedRange { lane, start, indexed_from });
+        }
+        Ok(unindexed)
+    }
+
+    /// Indexes the already read events that were stored at or after `since`.
+    async fn scan_since(self, since: Hlc, mut unindexed: Vec<UnindexedRange>) -> Result<Vec<UnindexedRange>, ApiError> {
+        for UnindexedRange { lane, start, indexed_from } in &mut unindexed {
+            let first = self.first_offset_since(since, *lane, *start, *indexed_from).await?;
+            self.index_range(*lane, first, *indexed_from).await?;
+            *indexed_from = first;
+        }
+        self.newest.lock().set_indexed_since(since);
+        Ok(unindexed)
+    }
+
+    /// Returns the stream's extents once they cover `cursor`. Otherwise the reader could be sent an event older than
+    /// one that it has and this region lacks.
+    async fn extents_covering(&self, cursor: &Cursor) -> Result<Vec<Extent>, ApiError> {
+        let mut started = Instant::now();
+        loop {
+            // The subscription reports the stream's deletion next.
+            let Some(row) = self.gateway.readable_stream(cursor.stream, false) else { return Ok(Vec::new()) };
+            let shards = self.gateway.reads().shards_of_stream(&row);
+            let extents = match self.gateway.reads().extents(row.id, shards, None).await {
+                Err(error) if error.reason == Reason::ShardUnreachable => {
+                    // Wait indefinitely for an unreachable shard, as all readers do.
+                    started = Instant::now();
+                    continue;
+                }
+                extents => extents?,
+            };
+            let ends: BTreeMap<Lane, Offset> = extents.iter().map(|extent| (extent.lane, extent.end)).collect();
+            let is_stored = |(lane, next): &(Lane, Offset)| ends.get(lane).is_some_and(|end| end >= next);
+            let missing = cursor.lanes().filter(|(_, next)| *next > Offset::ZERO).find(|read| !is_stored(read));
+            let Some((lane, next)) = missing else { return Ok(extents) };
+            if started.elapsed() >= CATCH_UP_TIMEOUT {
+                let message = format!(
+                    "cannot determine the latest event of each key: your cursor is at offset {next} of \
+                     lane {lane}, but this region is missing some earlier events. Resume in the region \
+                     where you got the cursor, or read from the start"
+                );
+                return Err(ApiError::new(Reason::BadCursor, message));
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Returns the first offset in `[start, end)` stored at or after `since`, or `end`. HLCs never decrease within a
+    /// lane.
+    async fn first_offset_since(
+        &self,
+        since: Hlc,
+        lane: Lane,
+        start: Offset,
+        end: Offset,
+    ) -> Result<Offset, ApiError> {
+        let (mut start, mut end) = (start, end);
+        // Probe the last offset first, because usually no event is that recent.
+        let mut middle = end.0.saturating_sub(1);
+        while start < end {
+            let (batches, _permit) = self.read(lane, Offset(middle)).await?;
+            match batches.iter().find(|batch| batch.events > 0) {
+                Some(batch) if Hlc(batch.hlc) < since => start = batch.next(),
+                Some(batch) => end = batch.base.min(Offset(middle)),
+                None => end = Offset(middle),
+            }
+            middle = start.0 + end.0.saturating_sub(start.0) / 2;
+        }
+        Ok(end)
+    }
+
+    /// Indexes the batches that contain the offsets `[next, end)`.
+    async fn index_range(&self, lane: Lane, mut next: Offset, end: Offset) -> Result<(), ApiError> {
+        while next < end {
+            let (batches, _permit) = self.read(lane, next).await?;
+            next = batches.last().map_or(end, LaneBatch::next);
+            // Batches are decompressed one at a time, so one batch's worth of memory is enough.
+            let _decompress_permit = self.gateway.budgets().unpacked.acquire(BATCH_BYTES as u64).await;
+            let newest = self.newest.clone();
+            let task = tokio::task::spawn_blocking(move || {
+                let mut newest = newest.lock();
+                let mut events = batches.into_iter().filter(|batch| batch.events > 0 && !batch.is_hidden());
+                events.try_for_each(|batch| newest.index_batch(lane, batch))
+            });
+            task.await.map_err(|_| self.gateway.not_ready())??;
+        }
+        Ok(())
+    }
+
+    /// Reads a lane's next batches from any node that serves it, waiting for unreachable nodes and repairs.
+    async fn read(&self, lane: Lane, from: Offset) -> Result<(Vec<LaneBatch>, BytePermit), ApiError> {
+        let mut repairs = PendingRepairs::default();
+        loop {
+            match self.try_read(lane, from).await {
+                Ok((batches, _, permit)) if !batches.is_empty() => return Ok((batches, permit)),
+                // The read went to a slightly lagging replica, or a transaction is still open there.
+                Ok(_) => tokio::time::sleep(RETRY_INTERVAL).await,
+                Err(error) if error.reason == Reason::ShardUnreachable => {}
+                Err(error) if error.reason == Reason::Damaged && repairs.record_damage(lane, Instant::now()) => {
+                    tokio::time::sleep_until(repairs.next_retry_at().unwrap_or_else(Instant::now)).await;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    async fn try_read(&self, lane: Lane, from: Offset) -> Result<LaneRead, ApiError> {
+        let gateway = &self.gateway;
+        let limit = gateway.config().subscriber_buffer_bytes;
+        let read = || read_in_region(gateway.reads(), lane, from, limit).map_ok(committed_view);
+        read_with_permit(&gateway.budgets().delivery, limit, read).await
+    }
+}

@@ -1,0 +1,265 @@
+//! Decides which region is active for a global group, based on the logs and on the other regions' reports.
+//!
+//! The active region queries the others every second. While one is unreachable, events that it may have handled are
+//! marked as possible repeats. A region that reports being on standby stays on standby for the next 3 s.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use meridian_coordination::group::{Group, LogTime, RegionVote};
+use meridian_coordination::stored::GroupId;
+use meridian_types::RegionId;
+use meridian_wire::{ApiError, Reason, v1};
+
+use super::super::routing::{RegionUnreachable, RemoteGroupStatus, RegionStatuses};
+use super::super::lookup::highest_term;
+use super::super::errors::not_leader;
+use super::{GroupCall, MAX_GLOBAL_WAIT};
+use crate::manager::GroupManager;
+use crate::runtime::coordinator::{GroupCell, Coordinator, ActiveRegion, GroupState};
+
+/// A standby region takes over after a global group has had no active members for this long. The active region notices
+/// a lost connection sooner: it queries every second, with a one-second timeout.
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(3);
+/// Interval at which the active region of a global group queries the other regions.
+const REGION_QUERY_INTERVAL: Duration = Duration::from_secs(1);
+
+impl GroupCall<'_> {
+    /// For a global or not yet existing group, checks whether another region has taken over or this region should. A
+    /// read-only request never triggers a takeover, so the group stays in place while all its members restart.
+    pub(super) async fn check_failover(&self, is_read_only: bool) -> Result<(), ApiError> {
+        self.spawn_region_query()?;
+        let active_region = {
+            let mut state = self.state()?;
+            let is_regional = state.group.as_ref().is_some_and(|group| !group.is_global);
+            let is_local = state.active_region == ActiveRegion::Local;
+            if is_regional && is_local || state.rows_compared_at.elapsed() < MAX_GLOBAL_WAIT / 2 {
+                return Ok(());
+            }
+            if is_local || !is_read_only {
+                state.rows_compared_at = Instant::now();
+            }
+            state.active_region
+        };
+        let record = self.manager.find_group(&self.id).await?;
+        let is_gone = record.as_ref().is_none_or(|record| record.stored.deleted);
+        if is_gone && let ActiveRegion::Remote(region, _) = active_region {
+            // If no log has the group, its rows are either still being mirrored or were removed after a deletion.
+            let status =
+                if record.is_none() { self.manager.group_status_in(region, &self.id).await } else { None };
+            if status.is_none_or(|status| !status.is_active) {
+                let mut state = self.state()?;
+                state.term = state.term.max(record.map_or(0, |record| record.term()));
+                state.active_region = ActiveRegion::Local;
+            }
+            return Ok(());
+        }
+        let Some(record) = record else { return Ok(()) };
+        let (home, region) = (self.manager.host().local_origin().region, record.shard.origin.region);
+        match active_region {
+            ActiveRegion::Local if region != home => {
+                let mut state = self.state()?;
+                if record.stored.deleted && state.group.is_none() {
+                    // A group created here must get a higher term than the deleted one.
+                    state.term = state.term.max(record.term());
+                } else if record.term() >= state.term {
+                    tracing::info!(group = %self.id.name, %region, "another region has taken over the consumer group or queue");
+                    (state.group, state.term, state.active_region) =
+                        (None, record.term(), ActiveRegion::Remote(region, Instant::now()));
+                    state.queue_state = None;
+                    self.cell.changed.send_replace(());
+                }
+            }
+            ActiveRegion::Local => {}
+            ActiveRegion::Remote(previous_region, _) => {
+                // If this region's rows are the newest, the active region's rows have not been mirrored yet.
+                let region = if region == home { previous_region } else { region };
+                if region != previous_region {
+                    self.state()?.active_region = ActiveRegion::Remote(region, Instant::now());
+                }
+                if is_read_only || region != previous_region {
+                    return Ok(());
+                }
+                let status = self.manager.group_status_in(region, &self.id).await;
+                if let Some(active_at) = status.filter(|status| status.is_active).and_then(|status| last_active_at(&status.group))
+                {
+                    self.state()?.active_region = ActiveRegion::Remote(region, active_at);
+                }
+                if !may_take_over(&*self.state()?) {
+                    return Ok(());
+                }
+                let positions = self.manager.scan_prefix(self.id.positions_prefix(), record.shard).await?;
+                let mut group =
+                    Group::from_rows(&record.stored, &positions, Instant::now()).ok_or_else(not_leader)?;
+                let mut queue_state = Box::pin(self.load_queue(&group, record.shard)).await?;
+                let (now, last_hlc) = (self.manager.now(), |partition| self.latest_hlc(partition));
+                self.apply_partition_increase(&mut group);
+                group.take_over(region, self.partitions, LogTime { now, last_hlc: &last_hlc });
+                if let Some(queue_state) = &mut queue_state {
+                    queue_state.queue.take_over(group.term);
+                }
+                let mut state = self.state()?;
+                // The active region may have reported in the meantime.
+                if may_take_over(&state) {
+                    tracing::warn!(group = %self.id.name, from = %region, "this region is taking over a global group, because the group has no active members \
+                     in its previous region");
+                    (state.group, state.active_region, state.regions_queried_at) =
+                        (Some(group), ActiveRegion::Local, Instant::now());
+                    state.queue_state = queue_state;
+                    // The group's own row comes last: the other rows are looked up where it is.
+                    self.coordinator.persist_queue(&self.id, &mut state);
+                    self.persist_with_positions(&mut state);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// If this region is on standby for the sender, which has active members, restarts the takeover timeout and returns
+    /// `true`.
+    pub(super) fn renew_standby(&self, active_region_id: u32) -> Result<bool, ApiError> {
+        let mut state = self.state()?;
+        let ActiveRegion::Remote(region, _) = state.active_region else { return Ok(false) };
+        let is_active_sender = u32::from(region.0) == active_region_id;
+        if is_active_sender {
+            state.active_region = ActiveRegion::Remote(region, Instant::now());
+        }
+        Ok(is_active_sender)
+    }
+
+    /// Queries in the background which other regions may be active for a global group that has members here.
+    fn spawn_region_query(&self) -> Result<(), ApiError> {
+        {
+            let mut state = self.state()?;
+            let is_active_global = |group: &Group| group.is_global && !group.members.is_empty();
+            if !state.group.as_ref().is_some_and(is_active_global) || state.regions_queried_at.elapsed() < REGION_QUERY_INTERVAL {
+                return Ok(());
+            }
+            state.regions_queried_at = Instant::now();
+        }
+        let (manager, coordinator, cell) =
+            (self.manager.clone(), self.coordinator.clone(), self.cell.clone());
+        let id = self.id.clone();
+        tokio::spawn(async move {
+            let statuses = manager.query_group_statuses(&id, true).await;
+            apply_region_statuses((&manager, &coordinator), (&id, &cell), &statuses);
+        });
+        Ok(())
+    }
+
+    /// Queries the other regions before a global group is created or gets its first local member, because their rows
+    /// may not be mirrored yet.
+    ///
+    /// # Errors
+    /// GROUP_EXISTS if a region has a regional group of that name, as both would handle all events.
+    pub(super) async fn check_regions_before_start(&self, creates_global: bool) -> Result<(), ApiError> {
+        let is_first = {
+            let state = self.state()?;
+            match &state.group {
+                Some(group) => {
+                    group.is_global && group.members.is_empty() && state.regions_queried_at.elapsed() >= REGION_QUERY_INTERVAL
+                }
+                None => creates_global && state.active_region == ActiveRegion::Local,
+            }
+        };
+        if !is_first {
+            return Ok(());
+        }
+        let statuses = self.manager.query_group_statuses(&self.id, false).await;
+        apply_region_statuses((self.manager, &self.coordinator), (&self.id, &self.cell), &statuses);
+        let same_name_groups = self.manager.same_name_groups(&self.id).await?;
+        let mut state = self.state()?;
+        state.regions_queried_at = Instant::now();
+        if state.group.is_some() {
+            return Ok(());
+        }
+        if let Some((_, status)) = find_active_region(&statuses, v1::GroupScope::Region) {
+            return Err(regional_conflict_error(&status.group.active_region, &self.id.name));
+        }
+        if let Some((region, _)) = find_active_region(&statuses, v1::GroupScope::Global)
+            && state.active_region == ActiveRegion::Local
+        {
+            state.active_region = ActiveRegion::Remote(region, Instant::now());
+        } else {
+            state.term = state.term.max(highest_term(&same_name_groups, &statuses));
+        }
+        Ok(())
+    }
+
+    /// Returns the name of the active region, or `None` if it is this region.
+    pub(super) fn active_elsewhere(&self, state: &GroupState) -> Option<String> {
+        let ActiveRegion::Remote(region, _) = state.active_region else { return None };
+        Some(self.region_name(region))
+    }
+
+    pub(super) fn region_name(&self, region: RegionId) -> String {
+        let catalog = self.manager.catalog().state();
+        catalog.region(region).map_or_else(|| region.to_string(), |row| row.name.to_string())
+    }
+}
+
+/// Returns the error for a global group whose name is used by a regional group elsewhere. Both would handle all events.
+pub(super) fn regional_conflict_error(region: &str, name: &str) -> ApiError {
+    let message = format!(
+        "region {region} has its own group or queue named {name}; delete that group or queue first, or \
+         use another name"
+    );
+    ApiError::new(Reason::GroupExists, message).with("region", region)
+}
+
+/// Applies the other regions' reports to the group, if it is global and active here.
+pub(super) fn apply_region_statuses(
+    (manager, coordinator): (&GroupManager, &Coordinator),
+    (id, cell): (&GroupId, &GroupCell),
+    statuses: &RegionStatuses,
+) {
+    let Some(mut state) = cell.lock() else { return };
+    let stances = region_stances(statuses, &manager.local_node().region.to_string());
+    let (now, last_hlc) = (manager.now(), |partition| coordinator.last_stored.get(id.stream, partition));
+    if let Some(group) = &mut state.group
+        && group.is_global
+        && group.on_region_votes(&stances, LogTime { now, last_hlc: &last_hlc })
+    {
+        coordinator.persist_group(id, &mut state, cell);
+    }
+}
+
+/// The start of the grace period before a takeover, if the active region's answer determines it. A killed worker is a member until its leases
+/// expire, so a queue's grace period counts from the last worker's request.
+fn last_active_at(group: &v1::Group) -> Option<Instant> {
+    if !group.members.is_empty() {
+        return Some(Instant::now());
+    }
+    let idle = Duration::from_millis(group.queue_idle_ms);
+    Instant::now().checked_sub(TAKEOVER_TIMEOUT).filter(|_| idle >= TAKEOVER_TIMEOUT)
+}
+
+fn may_take_over(state: &GroupState) -> bool {
+    matches!(state.active_region, ActiveRegion::Remote(_, active_at) if active_at.elapsed() >= TAKEOVER_TIMEOUT)
+}
+
+/// Finds a region that reports itself as active for a group of this scope.
+pub(super) fn find_active_region(statuses: &RegionStatuses, scope: v1::GroupScope) -> Option<(RegionId, &RemoteGroupStatus)> {
+    statuses.iter().find_map(|(region, status)| {
+        let status = status.as_ref().ok()?.as_ref()?;
+        (status.is_active && status.group.scope() == scope).then_some((*region, status))
+    })
+}
+
+/// Determines for each other region whether it agrees that the global group is active in `home`.
+pub(super) fn region_stances(statuses: &RegionStatuses, home: &str) -> BTreeMap<RegionId, RegionVote> {
+    let to_stance = |(region, status): &(RegionId, Result<Option<RemoteGroupStatus>, RegionUnreachable>)| {
+        let stance = match status {
+            Err(RegionUnreachable) => RegionVote::Unreachable,
+            // A regional group of the same name is a different group, and does not conflict here.
+            Ok(Some(RemoteGroupStatus { group, .. }))
+                if group.scope() == v1::GroupScope::Global && group.active_region != home =>
+            {
+                RegionVote::Denies
+            }
+            Ok(_) => RegionVote::Agrees,
+        };
+        (*region, stance)
+    };
+    statuses.iter().map(to_stance).collect()
+}

@@ -1,0 +1,200 @@
+//! Looks up a group in the logs of this region, of its past incarnations, and of the regions that share a global group.
+//!
+//! If several logs have the group, the highest term wins. Ties go to the region with the lower id, then to the later
+//! incarnation.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use meridian_coordination::stored::{GroupId, decode_group};
+use meridian_shard::ShardHandle;
+use meridian_storage::StateRow;
+use meridian_types::limits::PARTITIONS;
+use meridian_types::{Origin, RegionId, ShardId, shard_of_group};
+use meridian_wire::{ApiError, v1};
+
+use super::routing::RegionStatuses;
+use super::errors::invalid;
+use super::errors::not_leader;
+use crate::manager::GroupManager;
+use meridian_metadata::catalog::RegionRow;
+use meridian_reads::state_rows::{RowsByShard, RowQuery};
+
+/// Rows per page. This many rows of a queue always fit into one message.
+const PAGE_ROWS: usize = 100;
+
+/// A stored group and the shard whose log it was read from.
+#[derive(Clone, Debug)]
+pub(crate) struct GroupRecord {
+    pub shard: ShardId,
+    pub stored: v1::StoredGroup,
+}
+
+impl GroupRecord {
+    /// Returns the precedence of this record. The record with the greatest rank wins.
+    pub fn rank(&self) -> (u64, Reverse<RegionId>, Origin) {
+        let Origin { region, .. } = self.shard.origin;
+        (self.term(), Reverse(region), self.shard.origin)
+    }
+
+    /// The term by which this row is compared with others.
+    pub fn term(&self) -> u64 {
+        self.stored.term.max(self.stored.min_term)
+    }
+}
+
+/// Returns the term that a global group must exceed. Otherwise the row of a deleted regional group would hide it in
+/// that region.
+///
+/// The regions' replies cover rows that have not been mirrored yet.
+pub(super) fn highest_term(same_name_groups: &BTreeMap<RegionId, GroupRecord>, replies: &RegionStatuses) -> u64 {
+    let deleted = replies.iter().filter_map(|(_, reply)| reply.as_ref().ok()?.as_ref()?.deleted_term);
+    same_name_groups.values().map(GroupRecord::term).chain(deleted).max().unwrap_or_default()
+}
+
+/// Waits until the shard leader's index contains everything that an earlier coordinator, on any node, has acknowledged.
+pub(super) async fn wait_applied(leader: &ShardHandle) -> Result<(), ApiError> {
+    let committed = leader.read().await.map_err(|_| not_leader())?;
+    leader.watch().wait_for(|progress| progress.applied >= committed).await.map_err(|_| not_leader())?;
+    Ok(())
+}
+
+/// Returns the query for a group's main row.
+fn group_row_query(id: &GroupId) -> RowQuery {
+    RowQuery { prefix: id.group_key(), after: None, limit: 1 }
+}
+
+fn parse_records(rows: RowsByShard) -> impl Iterator<Item = GroupRecord> {
+    rows.into_iter().filter_map(|(shard, rows)| {
+        let stored = decode_group(&rows.first()?.value)?;
+        Some(GroupRecord { shard, stored })
+    })
+}
+
+impl GroupManager {
+    /// Returns the shard of this region that stores a group.
+    pub fn shard_of_group(&self, id: &GroupId) -> ShardId {
+        let home = self.host().local_origin();
+        let shards = self.catalog().state().region(home.region).map_or(1, |row| row.shards);
+        ShardId { origin: home, no: shard_of_group(id.tenant, &id.name, shards) }
+    }
+
+    /// Returns the record of a group that applies in this region, or `None` if no log has it. Only the group's
+    /// coordinator may call this, because its copy of the local log is complete.
+    ///
+    /// # Errors
+    /// SHARD_UNREACHABLE if no reachable log has the group and an unreachable one might. The group must not be
+    /// recreated in that case.
+    pub(crate) async fn find_group(&self, id: &GroupId) -> Result<Option<GroupRecord>, ApiError> {
+        let local_rows = self.reads().read_local_rows(vec![self.shard_of_group(id)], group_row_query(id)).await?;
+        let (others, unreachable) = self.find_in_other_logs(id).await?;
+        let record = parse_records(local_rows).chain(others).max_by_key(GroupRecord::rank);
+        match unreachable {
+            Some(unreachable) if record.is_none() => Err(self.reads().shard_unreachable(unreachable)),
+            _ => Ok(record),
+        }
+    }
+
+    /// Returns whether another log has the group as not deleted, so that its tombstone must be retained. An unreachable
+    /// log counts as having it.
+    pub(super) async fn is_in_other_logs(&self, id: &GroupId) -> Result<bool, ApiError> {
+        let (others, unreachable) = self.find_in_other_logs(id).await?;
+        Ok(unreachable.is_some() || others.iter().any(|record| !record.stored.deleted))
+    }
+
+    /// The latest row that each other region has replicated under this group's name, whatever its scope.
+    pub(super) async fn same_name_groups(&self, id: &GroupId) -> Result<BTreeMap<RegionId, GroupRecord>, ApiError> {
+        let home = self.host().local_origin().region;
+        let rows = self.reads().read_rows(self.other_shards(id), &group_row_query(id)).await?;
+        let mut records: Vec<GroupRecord> = parse_records(rows).filter(|row| row.shard.origin.region != home).collect();
+        records.sort_by_key(GroupRecord::rank);
+        Ok(records.into_iter().map(|row| (row.shard.origin.region, row)).collect())
+    }
+
+    /// The shards that may store a group, except its coordinator's.
+    fn other_shards(&self, id: &GroupId) -> Vec<ShardId> {
+        let state = self.catalog().state();
+        let shards = state.regions().flat_map(|region| {
+            let no = shard_of_group(id.tenant, &id.name, region.shards);
+            region.origins().map(move |origin| ShardId { origin, no })
+        });
+        let coordinator_shard = self.shard_of_group(id);
+        shards.filter(|shard| *shard != coordinator_shard).collect()
+    }
+
+    /// Returns the group's records from all logs but the coordinator's, and one unreachable shard that might have the
+    /// group.
+    async fn find_in_other_logs(&self, id: &GroupId) -> Result<(Vec<GroupRecord>, Option<ShardId>), ApiError> {
+        let (others, home) = (self.other_shards(id), self.host().local_origin().region);
+        let rows = self.reads().read_rows(others.clone(), &group_row_query(id)).await?;
+        let responded: Vec<ShardId> = rows.iter().map(|(shard, _)| *shard).collect();
+        // No node has a mirror of a newly added region yet.
+        let is_unreachable =
+            |shard: &ShardId| !responded.contains(shard) && !self.region().holders(*shard).members.is_empty();
+        // Groups with the same name in two regions are distinct unless their scope is global.
+        let is_same_group = |record: &GroupRecord| {
+            record.shard.origin.region == home || record.stored.scope == i32::from(v1::GroupScope::Global)
+        };
+        Ok((parse_records(rows).filter(is_same_group).collect(), others.into_iter().find(is_unreachable)))
+    }
+
+    /// Returns all rows of a shard whose keys start with `prefix`. Called by the group's coordinator.
+    ///
+    /// # Errors
+    /// SHARD_UNREACHABLE if the shard does not respond, which must not be mistaken for an empty result.
+    pub(crate) async fn scan_prefix(
+        &self,
+        prefix: Vec<u8>,
+        shard: ShardId,
+    ) -> Result<Vec<StateRow>, ApiError> {
+        let (mut rows, mut after): (Vec<StateRow>, Option<Vec<u8>>) = (Vec::new(), None);
+        loop {
+            let query = RowQuery { prefix: prefix.clone(), after, limit: PAGE_ROWS };
+            let page = if shard.origin == self.host().local_origin() {
+                self.reads().read_local_rows(vec![shard], query).await?
+            } else {
+                self.reads().read_rows([shard], &query).await?
+            };
+            if page.is_empty() {
+                return Err(self.reads().shard_unreachable(shard));
+            }
+            let previous_len = rows.len();
+            rows.extend(page.into_iter().flat_map(|(_, rows)| rows));
+            if rows.len() - previous_len < PAGE_ROWS {
+                return Ok(rows);
+            }
+            after = rows.last().map(|row| row.key.to_vec());
+        }
+    }
+
+    /// Returns the rows that store a group's positions, or no rows if the shard is unreachable.
+    pub(crate) async fn position_rows(&self, id: &GroupId, shard: ShardId) -> Result<Vec<StateRow>, ApiError> {
+        let query = RowQuery { prefix: id.positions_prefix(), after: None, limit: PARTITIONS as usize };
+        Ok(self.reads().read_rows([shard], &query).await?.into_iter().flat_map(|(_, rows)| rows).collect())
+    }
+
+    /// Looks up a region by name. An empty name means this node's region.
+    pub fn region_or_local(&self, name: &str) -> Result<std::sync::Arc<RegionRow>, ApiError> {
+        let (state, home) = (self.catalog().state(), self.host().local_origin().region);
+        let is_match =
+            |row: &RegionRow| if name.is_empty() { row.id == home } else { row.name.as_str() == name };
+        let region = state.regions().find(|row| is_match(row)).cloned();
+        region.ok_or_else(|| {
+            invalid(format!("region {name:?} does not exist; `meridian lag` lists the regions"))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::routing::{RegionUnreachable, RemoteGroupStatus};
+    use super::*;
+
+    #[test]
+    fn highest_term_includes_unmirrored_deletion() {
+        let deleted = RemoteGroupStatus { is_active: false, group: v1::Group::default(), deleted_term: Some(2) };
+        let replies =
+            vec![(RegionId(2), Ok(Some(deleted))), (RegionId(3), Ok(None)), (RegionId(4), Err(RegionUnreachable))];
+        assert_eq!(highest_term(&BTreeMap::new(), &replies), 2);
+    }
+}

@@ -1,0 +1,148 @@
+//! Encodes dead letters as a batch, each with as much of its event as the dead-letter stream's limits allow. Performs
+//! no I/O.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use meridian_batch::{BatchBuilder, BatchError, Codec, Event, Header, Limits, Producer};
+use meridian_coordination::queue::EventContent;
+use meridian_coordination::queue::jobs::EventPosition;
+use meridian_coordination::queue::dead_letters::{FailedJob, is_dead_letter_header, to_dead_letter};
+use meridian_types::Timestamp;
+use meridian_wire::v1;
+
+/// No more dead letters are added once a batch reaches this size.
+pub(super) const TARGET_BATCH_BYTES: usize = 4 << 20;
+/// Maximum size of the key that is retained when an event is too large to include whole.
+const MAX_KEY_BYTES: usize = 512 * 1024;
+/// Header that lists the parts of the event that a dead letter omits, because they were too large or no longer
+/// retained.
+const OMITTED_HEADER: &str = "meridian-dead-left-out";
+
+/// Dead letters that are about to be encoded and published.
+pub(super) struct DraftBatch<'a> {
+    /// The name of the queue's stream.
+    pub stream: &'a str,
+    pub queue: &'a str,
+    pub producer: Producer,
+    pub letters: &'a [FailedJob],
+    /// The original events that are still retained.
+    pub events: BTreeMap<EventPosition, Event>,
+}
+
+impl DraftBatch<'_> {
+    /// Encodes as many dead letters as fit into one batch, and returns the batch and their number.
+    pub fn encode(&self, limits: Limits) -> Result<(Bytes, usize), BatchError> {
+        let mut batch = BatchBuilder::new(Codec::None).with_limits(limits).with_producer(self.producer);
+        let mut count = 0;
+        for letter in self.letters {
+            if batch.bytes() >= TARGET_BATCH_BYTES {
+                break;
+            }
+            let content = self.events.get(&letter.position);
+            let mut event = to_dead_letter(content.cloned().unwrap_or_default(), letter, self.stream, self.queue);
+            if content.is_none() {
+                event
+                    .headers
+                    .push(Header { key: OMITTED_HEADER.into(), value: Some("key, value, headers".into()) });
+            }
+            match batch.push(&event) {
+                Err(BatchError::EventTooLarge { .. } | BatchError::TooManyHeaders { .. }) => {
+                    let key = event.key.filter(|key| key.len() <= MAX_KEY_BYTES);
+                    let stripped = Event { key, timestamp: event.timestamp, ..Event::default() };
+                    let mut stripped = to_dead_letter(stripped, letter, self.stream, self.queue);
+                    let omitted = Header { key: OMITTED_HEADER.into(), value: Some("value, headers".into()) };
+                    stripped.headers.push(omitted);
+                    batch.push(&stripped)?;
+                }
+                // A dead letter that does not fit starts the next batch.
+                Err(error) if error.is_full() && count > 0 => break,
+                pushed => pushed?,
+            }
+            count += 1;
+        }
+        Ok((batch.build()?, count))
+    }
+
+    /// Encodes a batch for a retry. The dead letters must stay in one batch, even if the size limit has risen since, or
+    /// they might be stored twice.
+    pub fn encode_retry(&self, limits: Limits) -> Result<(Bytes, usize), BatchError> {
+        let (batch, count) = self.encode(limits)?;
+        if count == self.letters.len() { Ok((batch, count)) } else { self.encode(Limits::DEFAULT) }
+    }
+}
+
+pub(super) fn into_event(EventContent { event, .. }: EventContent) -> Event {
+    let header = |header: v1::Header| Header { key: header.key, value: header.value };
+    Event {
+        key: event.key,
+        value: event.value,
+        headers: event.headers.into_iter().map(header).collect(),
+        timestamp: Timestamp(event.timestamp_ms),
+    }
+}
+
+/// Returns whether a dead letter contains its entire event. Release 0.2.0 wrote empty dead letters for expired events
+/// without marking them.
+pub(super) fn is_complete(letter: &Event) -> bool {
+    (letter.key.is_some() || letter.value.is_some())
+        && letter.headers.iter().all(|header| header.key != OMITTED_HEADER)
+}
+
+/// Reconstructs the event at `position` from its dead letter. `None` if the dead letter is incomplete.
+pub(super) fn original_event(mut letter: EventContent, position: EventPosition) -> Option<EventContent> {
+    if !is_complete(&into_event(letter.clone())) {
+        return None;
+    }
+    letter.event.offset = position.offset.0;
+    letter.event.headers.retain(|header| !is_dead_letter_header(&header.key));
+    Some(letter)
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_batch::{Sequence, decode};
+    use meridian_types::{Lane, Offset, ProducerEpoch, ProducerId};
+
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    /// Encodes events with the given value sizes under `limit`, and returns the value size of each dead letter in the
+    /// batch. Sizes are in MiB.
+    fn encoded_value_sizes(values: &[usize], limit: usize, is_retry: bool) -> Vec<Option<usize>> {
+        let letter = |offset| {
+            let position = EventPosition { lane: Lane::default(), offset: Offset(offset) };
+            FailedJob { position, lease_id: 1, tries: 1, reason: String::new() }
+        };
+        let letters: Vec<FailedJob> = (0..values.len() as u64).map(letter).collect();
+        let event = |size: usize| Event { value: Some(vec![0_u8; size * MIB].into()), ..Event::default() };
+        let events = letters.iter().zip(values).map(|(letter, size)| (letter.position, event(*size))).collect();
+        let producer = Producer { id: ProducerId(1), epoch: ProducerEpoch(0), sequence: Sequence::ZERO };
+        let draft = DraftBatch { stream: "jobs", queue: "billing", producer, letters: &letters, events };
+        let limits = Limits { event_bytes: limit * MIB, ..Limits::DEFAULT };
+        let (batch, count) =
+            if is_retry { draft.encode_retry(limits) } else { draft.encode(limits) }.unwrap();
+        let mut sizes = Vec::new();
+        for record in decode(batch, &limits).unwrap() {
+            let Event { value, headers, .. } = record.event;
+            assert_eq!(headers.iter().any(|header| header.key == OMITTED_HEADER), value.is_none());
+            sizes.push(value.map(|value| value.len() / MIB));
+        }
+        assert_eq!(sizes.len(), count);
+        sizes
+    }
+
+    #[test]
+    fn includes_value_only_within_stream_limit() {
+        assert_eq!(encoded_value_sizes(&[0, 2], 1, false), [Some(0), None]);
+        assert_eq!(encoded_value_sizes(&[0, 4, 2], 3, false), [Some(0), None, Some(2)]);
+    }
+
+    #[test]
+    fn defers_overflowing_letter_except_on_retry() {
+        assert_eq!(encoded_value_sizes(&[3, 6], 7, false), [Some(3)]);
+        assert_eq!(encoded_value_sizes(&[6], 7, true), [Some(6)]);
+        assert_eq!(encoded_value_sizes(&[3, 6], 7, true), [None, None]);
+    }
+}

@@ -1,0 +1,255 @@
+//! Reads individual events by offset, for redelivery and for dead letters.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use meridian_batch::{Limits, decode, outside_transaction};
+use meridian_coordination::queue::jobs::EventPosition;
+use meridian_coordination::queue::{EventContent, detach_buffers};
+use meridian_types::limits::BATCH_BYTES;
+use meridian_types::{Hlc, Lane, NodeId, Offset};
+use meridian_wire::{ApiError, Reason, v1};
+
+use super::handle::QueueHandle;
+use super::dead_letter_batch::original_event;
+use crate::manager::GroupManager;
+use meridian_reads::routed_read::read_in_region;
+use meridian_reads::lane_read::{LaneBatch, LaneRead, damaged, read_with_permit};
+use meridian_reads::peers::PeerError;
+
+/// Size of one read. A larger batch is returned whole.
+const READ_BYTES: usize = 128 * 1024;
+
+/// The result of fetching events. A requested event that no field accounts for no longer exists.
+#[derive(Debug, Default)]
+pub(super) struct FetchedEvents {
+    pub found: BTreeMap<EventPosition, EventContent>,
+    /// Lanes that cannot be read now.
+    pub unavailable: BTreeSet<Lane>,
+    /// Events that were not read because the byte limit was reached.
+    pub deferred: BTreeSet<EventPosition>,
+}
+
+impl QueueHandle {
+    /// Reads events of the queue's stream, up to about `max_bytes` but at least one. A redriven event that the stream
+    /// no longer retains is read from its dead letter.
+    pub(super) async fn fetch_events(&self, mut positions: Vec<EventPosition>, max_bytes: usize) -> FetchedEvents {
+        let mut fetched = self.read_positions(&positions, max_bytes).await;
+        positions.retain(|position| !fetched.found.contains_key(position) && !fetched.deferred.contains(position));
+        if positions.is_empty() {
+            return fetched;
+        }
+        let letters = self.update(|work, _| {
+            positions.iter().filter_map(|position| Some((*position, work.queue.redriven_from(*position)?))).collect()
+        });
+        let mut letters: BTreeMap<EventPosition, EventPosition> = letters.map(|(letters, _)| letters).unwrap_or_default();
+        letters.retain(|_, letter| self.manager.catalog().state().stream(letter.lane.stream).is_some());
+        let letter_positions: Vec<EventPosition> = letters.values().copied().collect();
+        let mut fetched_letters = self.read_positions(&letter_positions, max_bytes).await;
+        for (position, letter) in letters {
+            if let Some(content) = fetched_letters.found.remove(&letter).and_then(|dead_letter| original_event(dead_letter, position)) {
+                fetched.found.insert(position, content);
+            } else if fetched_letters.deferred.contains(&letter) {
+                fetched.deferred.insert(position);
+            } else if fetched_letters.unavailable.contains(&letter.lane) {
+                fetched.unavailable.insert(position.lane);
+            }
+        }
+        fetched
+    }
+
+    async fn read_positions(&self, positions: &[EventPosition], max_bytes: usize) -> FetchedEvents {
+        let mut lanes: BTreeMap<Lane, BTreeSet<Offset>> = BTreeMap::new();
+        for &EventPosition { lane, offset } in positions {
+            lanes.entry(lane).or_default().insert(offset);
+        }
+        for (lane, offsets) in &mut lanes {
+            *offsets = offsets.split_off(&self.manager.reads().first_untrimmed(*lane));
+        }
+        let (mut fetched, mut remaining_bytes) = (FetchedEvents::default(), max_bytes);
+        for (lane, offsets) in lanes {
+            match self.manager.read_offsets(lane, offsets, remaining_bytes).await {
+                Ok((found, deferred)) => {
+                    remaining_bytes = remaining_bytes.saturating_sub(found.values().map(EventContent::bytes).sum());
+                    fetched.deferred.extend(deferred.into_iter().map(|offset| EventPosition { lane, offset }));
+                    let found = found.into_iter().map(|(offset, content)| (EventPosition { lane, offset }, content));
+                    fetched.found.extend(found);
+                }
+                Err(error) => {
+                    tracing::debug!(%lane, %error, "failed to read a queue's events");
+                    fetched.unavailable.insert(lane);
+                }
+            }
+        }
+        fetched
+    }
+}
+
+impl GroupManager {
+    /// Reads batches of a lane from any node of the region that serves it. Also returns the lane's end.
+    pub(super) async fn read_batches(&self, lane: Lane, from: Offset) -> Result<LaneRead, ApiError> {
+        let read = || read_in_region(self.reads(), lane, from, READ_BYTES);
+        read_with_permit(&self.gateway().budgets().delivery, READ_BYTES, read).await
+    }
+
+    /// Reads events of a lane until they total `max_bytes`, and returns them with the offsets not yet read. Events that
+    /// no region retains are in neither set.
+    async fn read_offsets(
+        &self,
+        lane: Lane,
+        offsets: BTreeSet<Offset>,
+        max_bytes: usize,
+    ) -> Result<(BTreeMap<Offset, EventContent>, BTreeSet<Offset>), ApiError> {
+        let mut pending = offsets.clone();
+        let (mut found, mut bytes) = (BTreeMap::new(), 0);
+        while let Some(from) = pending.first().copied().filter(|_| bytes < max_bytes) {
+            let (batches, _, _permit) = self.read_batches(lane, from).await?;
+            let next = batches.last().map_or(from, LaneBatch::next);
+            if next <= from && !self.reads().has_live_origin(lane) {
+                // The lane ended when its region was restored or removed. Only another region can have more of it.
+                pending.clear();
+                break;
+            }
+            if next <= from {
+                let message = format!("this region does not have offset {from} of lane {lane} yet");
+                return Err(ApiError::new(Reason::NotReady, message));
+            }
+            let rest = pending.split_off(&next);
+            let decoded = self.decode_batches(lane, batches, std::mem::replace(&mut pending, rest)).await?;
+            bytes += decoded.iter().map(|(_, content)| content.bytes()).sum::<usize>();
+            found.extend(decoded);
+        }
+        let is_missing = |offset: &Offset| !found.contains_key(offset) && !pending.contains(offset);
+        let missing = offsets.into_iter().filter(is_missing).collect::<BTreeSet<_>>();
+        if !missing.is_empty() {
+            found.extend(self.read_remote_offsets(lane, missing).await?);
+        }
+        Ok((found, pending))
+    }
+
+    /// Reads from other regions the events that this region no longer has, or never had.
+    async fn read_remote_offsets(
+        &self,
+        lane: Lane,
+        offsets: BTreeSet<Offset>,
+    ) -> Result<BTreeMap<Offset, EventContent>, ApiError> {
+        let Some(shard) = self.reads().shard_of(lane) else { return Ok(BTreeMap::new()) };
+        let mut found = BTreeMap::new();
+        let remote = self.reads().remote_ranges(lane.stream, &BTreeSet::from([shard]), None).await;
+        for offset in offsets {
+            if found.contains_key(&offset) {
+                continue;
+            }
+            let ranges = remote.get(&lane).into_iter().flatten();
+            for range in ranges.filter(|range| range.start <= offset && offset < range.end) {
+                match self.read_remote_batches(range.node, lane, offset).await {
+                    Ok(batches) => {
+                        found.extend(self.decode_batches(lane, batches, BTreeSet::from([offset])).await?);
+                        break;
+                    }
+                    Err(error) => tracing::debug!(%lane, ?error, "failed to read events from another region"),
+                }
+            }
+            if !found.contains_key(&offset) && self.is_any_region_unreachable() {
+                let message = "cannot fetch the event: it is not in this region, and another region that may have it \
+                 is unreachable";
+                return Err(ApiError::new(Reason::NotReady, message));
+            }
+        }
+        Ok(found)
+    }
+
+    async fn read_remote_batches(&self, node: NodeId, lane: Lane, from: Offset) -> Result<Vec<LaneBatch>, PeerError> {
+        let read = || self.reads().peers().read_lane(node, lane, from, READ_BYTES as u64);
+        Ok(read_with_permit(&self.gateway().budgets().delivery, READ_BYTES, read).await?.0)
+    }
+
+    fn is_any_region_unreachable(&self) -> bool {
+        let state = self.catalog().state();
+        state
+            .nodes()
+            .any(|node| self.reads().is_remote_node(node.id) && self.reads().unreachable_nodes().contains(node.id))
+    }
+
+    /// Extracts the events at the given offsets, decompressing one batch at a time.
+    async fn decode_batches(
+        &self,
+        lane: Lane,
+        batches: Vec<LaneBatch>,
+        offsets: BTreeSet<Offset>,
+    ) -> Result<Vec<(Offset, EventContent)>, ApiError> {
+        let _permit = self.gateway().budgets().unpacked.acquire(BATCH_BYTES as u64).await;
+        let extracted = tokio::task::spawn_blocking(move || extract_events(lane, batches, &offsets)).await;
+        extracted.map_err(|_| self.not_ready())?
+    }
+}
+
+fn extract_events(
+    lane: Lane,
+    batches: Vec<LaneBatch>,
+    offsets: &BTreeSet<Offset>,
+) -> Result<Vec<(Offset, EventContent)>, ApiError> {
+    let mut extracted = Vec::new();
+    for batch in batches {
+        let (base, hlc) = (batch.base, Hlc(batch.hlc));
+        if offsets.range(base..batch.next()).next().is_none() || batch.is_hidden() {
+            continue;
+        }
+        let records = decode(outside_transaction(batch.batch), &Limits::STORED)
+            .map_err(|error| damaged(lane, base, &error))?;
+        for (index, record) in (0..).zip(records) {
+            let offset = base.plus(index);
+            if offsets.contains(&offset) {
+                let mut event = stored_event(offset, record.event);
+                detach_buffers(&mut event);
+                extracted.push((offset, EventContent { hlc, event }));
+            }
+        }
+    }
+    Ok(extracted)
+}
+
+fn stored_event(offset: Offset, event: meridian_batch::Event) -> v1::StoredEvent {
+    let header = |header: meridian_batch::Header| v1::Header { key: header.key, value: header.value };
+    v1::StoredEvent {
+        offset: offset.0,
+        timestamp_ms: event.timestamp.0,
+        key: event.key,
+        value: event.value,
+        headers: event.headers.into_iter().map(header).collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use meridian_batch::{BatchBuilder, Codec, Event};
+
+    use super::*;
+
+    #[test]
+    fn extracts_events_from_middle_of_batches() {
+        let batch = |base: u64, values: &[&'static str]| {
+            let mut builder = BatchBuilder::new(Codec::Lz4);
+            for value in values {
+                builder.push(&Event { value: Some(Bytes::from(*value)), ..Event::default() }).unwrap();
+            }
+            let events = values.len() as u32;
+            LaneBatch {
+                base: Offset(base),
+                events,
+                hlc: base,
+                batch: builder.build().unwrap(),
+                fate: Default::default(),
+            }
+        };
+        let batches =
+            vec![batch(10, &["a", "b", "c"]), LaneBatch::gap_before(Offset(20)), batch(20, &["d"])];
+        let offsets = BTreeSet::from([11, 12, 15, 20, 21].map(Offset));
+        let extracted = extract_events(Lane::default(), batches, &offsets).unwrap();
+        let actual: Vec<_> = extracted
+            .iter()
+            .map(|(offset, content)| (offset.0, content.hlc.0, content.event.value.as_deref().unwrap()))
+            .collect();
+        assert_eq!(actual, [(11, 10, &b"b"[..]), (12, 10, &b"c"[..]), (20, 20, &b"d"[..])]);
+    }
+}

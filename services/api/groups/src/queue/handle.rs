@@ -1,0 +1,260 @@
+//! Defines the handle through which requests and background tasks access a queue, and the encoding of leases.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Buf as _, BufMut as _};
+use meridian_coordination::group::Now;
+use meridian_coordination::queue::jobs::EventPosition;
+use meridian_coordination::queue::{LeaseLost, Outcome};
+use meridian_coordination::queue_settings::{check_lease, check_delay};
+use meridian_coordination::stored::GroupId;
+use meridian_types::{Lane, Offset, Origin, StreamId, Timestamp, murmur2};
+use meridian_wire::{ApiError, Reason, v1};
+use v1::get_queued_event_response::State;
+use v1::settlement::Outcome as LogWindow;
+
+use super::super::errors::{invalid, not_found, not_persisted, not_leader};
+use crate::manager::GroupManager;
+use crate::queue::transactions::withheld_by_transaction;
+use crate::runtime::coordinator::{GroupCell, Coordinator, QueueState};
+use crate::runtime::row_writer::WriteTicket;
+
+/// Size of an encoded lease: queue name hash u32 ‖ stream u64 ‖ partition u32 ‖ origin u32 ‖ offset u64 ‖ lease number
+/// u64, all big-endian.
+const LEASE_BYTES: usize = 36;
+
+/// A handle to a queue, valid for one term.
+#[derive(Clone)]
+pub struct QueueHandle {
+    /// Acts as the node itself. Permissions were checked on the node that received the request.
+    pub manager: GroupManager,
+    pub coordinator: Arc<Coordinator>,
+    pub cell: Arc<GroupCell>,
+    pub id: GroupId,
+    pub term: u64,
+    /// The queue's creation time.
+    pub created: Timestamp,
+}
+
+impl QueueHandle {
+    /// Runs a closure on the queue and writes any changes to the log. The ticket tells when they are persisted.
+    ///
+    /// # Errors
+    /// NOT_LEADER if this node is no longer the coordinator. GROUP_NOT_FOUND if the queue was deleted or reset.
+    pub fn update<T>(&self, change: impl FnOnce(&mut QueueState, Now) -> T) -> Result<(T, WriteTicket), ApiError> {
+        let mut guard = self.cell.lock().ok_or_else(not_leader)?;
+        let (state, now) = (&mut *guard, self.manager.now());
+        let work = state.queue_state.as_mut().filter(|work| work.queue.term == self.term);
+        let result = change(work.ok_or_else(|| not_found(&self.id))?, now);
+        self.coordinator.persist_queue(&self.id, state);
+        Ok((result, state.ticket))
+    }
+
+    pub async fn wait_persisted(&self, ticket: WriteTicket) -> Result<(), ApiError> {
+        self.coordinator.writer.until_committed(ticket).await.map_err(not_persisted)
+    }
+
+    /// Applies a worker's settlements and persists them in one frame.
+    pub async fn settle(&self, request: &v1::SettleRequest) -> Result<v1::SettleResponse, ApiError> {
+        let state = self.manager.catalog().state();
+        let parse = |settlements| parse_settlement(&self.id, settlements, |stream| state.is_deleted(stream));
+        let settlements = request.settlements.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
+        let (settled, ticket) = self.update(|work, now| {
+            let settle = |(position, number, outcome)| work.queue.settle(position, number, outcome, now);
+            settlements.into_iter().map(settle).collect::<Vec<_>>()
+        })?;
+        self.start_tasks(false)?;
+        self.cell.event_available.notify_one();
+        self.cell.maintenance_due.notify_one();
+        self.wait_persisted(ticket).await?;
+        let to_response = |settled: Result<(), LeaseLost>| v1::SettledLease {
+            error: settled.err().map(|LeaseLost| lease_lost().into()),
+        };
+        Ok(v1::SettleResponse { leases: settled.into_iter().map(to_response).collect() })
+    }
+
+    /// Returns the state of an event in the queue, with the reason for it.
+    pub async fn look_up(
+        &self,
+        request: &v1::GetQueuedEventRequest,
+    ) -> Result<v1::GetQueuedEventResponse, ApiError> {
+        let lane = request.lane.as_ref().ok_or_else(|| invalid("the request does not specify a lane"))?;
+        let position = EventPosition {
+            lane: Lane { stream: self.id.stream, ..Lane::try_from(lane)? },
+            offset: Offset(request.offset),
+        };
+        Box::pin(self.manager.refresh_retention(&self.cell)).await;
+        let ((response, dead_letters, is_redriven), ticket) = self.update(|work, now| {
+            work.queue.tick(now);
+            (work.queue.event_status(position), work.queue.dead_letter_count(), work.queue.redriven_from(position).is_some())
+        })?;
+        self.wait_persisted(ticket).await?;
+        let response = self.explain_if_before_start(position, response);
+        // An offset that a transaction hides from the queue appears as waiting, and later as done.
+        if matches!(response.state(), State::Waiting | State::Done)
+            && response.tries == 0
+            && response.reason.is_empty()
+            && let Some(withheld) = Box::pin(withheld_by_transaction(&self.manager, position)).await
+        {
+            return Ok(withheld);
+        }
+        match response.state() {
+            State::Done | State::Lost if dead_letters > 0 => match self.find_dead_letter(position).await? {
+                Some(letter) => Ok(v1::GetQueuedEventResponse {
+                    state: State::Dead.into(),
+                    tries: letter.tries,
+                    reason: letter.reason,
+                    ..response
+                }),
+                None => Ok(response),
+            },
+            // The event was never delivered, so the queue may not be tracking it.
+            State::Waiting if response.tries == 0 && !is_redriven => {
+                let Some((_, hlc)) = self.manager.gateway().find_frame(position.lane, position.offset).await?
+                else {
+                    let message =
+                        format!("offset {} of the requested lane has no event in this region", position.offset);
+                    return Err(invalid(message));
+                };
+                let (until, _) = self.update(|work, now| work.queue.delayed_until(position, hlc, now))?;
+                Ok(match until {
+                    None => response,
+                    Some(Timestamp(until_ms)) => {
+                        v1::GetQueuedEventResponse { state: State::Delayed.into(), until_ms, ..response }
+                    }
+                })
+            }
+            _ => Ok(response),
+        }
+    }
+
+    /// Adds a reason if the event precedes the queue's start. Such an event counts as settled although it was never
+    /// processed.
+    fn explain_if_before_start(&self, position: EventPosition, response: v1::GetQueuedEventResponse) -> v1::GetQueuedEventResponse {
+        let start_offset = self.cell.lock().and_then(|state| {
+            let start = &state.group.as_ref()?.start;
+            Some(start.next(position.lane.origin, position.lane.partition))
+        });
+        if response.state() != State::Done || start_offset.is_none_or(|start_offset| position.offset >= start_offset) {
+            return response;
+        }
+        v1::GetQueuedEventResponse {
+            reason: "the event precedes the queue's start position".to_owned(),
+            ..response
+        }
+    }
+}
+
+pub(crate) fn lease_lost() -> ApiError {
+    let message = "the lease expired, and the event was leased to another worker or already settled. Next time, \
+     request a longer lease, or extend the lease before it expires";
+    ApiError::new(Reason::LeaseLost, message)
+}
+
+/// Encodes the token that a worker presents to settle an event.
+pub(super) fn encode_lease(queue: &GroupId, position: EventPosition, number: u64) -> Vec<u8> {
+    let EventPosition { lane, offset } = position;
+    let mut lease = Vec::with_capacity(LEASE_BYTES);
+    lease.put_u32(murmur2(queue.name.as_bytes()));
+    lease.put_u64(lane.stream.0);
+    lease.put_u32(lane.partition.0);
+    lease.put_u32(lane.origin.to_u32());
+    lease.put_u64(offset.0);
+    lease.put_u64(number);
+    lease
+}
+
+/// Decodes a lease into the hash of the queue's name, the event's position and the lease number.
+fn decode_lease(mut lease: &[u8]) -> Option<(u32, EventPosition, u64)> {
+    (lease.len() == LEASE_BYTES).then(|| {
+        let (queue, stream, partition) = (lease.get_u32(), StreamId(lease.get_u64()), lease.get_u32().into());
+        let lane = Lane { stream, partition, origin: Origin::from_u32(lease.get_u32()) };
+        (queue, EventPosition { lane, offset: Offset(lease.get_u64()) }, lease.get_u64())
+    })
+}
+
+/// Parses and validates a settlement. A lease from a deleted stream is accepted here and later reported as lost.
+///
+/// # Errors
+/// INVALID_ARGUMENT if the lease or the outcome is invalid.
+fn parse_settlement(
+    queue: &GroupId,
+    settlement: &v1::Settlement,
+    is_deleted: impl Fn(StreamId) -> bool,
+) -> Result<(EventPosition, u64, Outcome), ApiError> {
+    let (name, position, number) = decode_lease(&settlement.lease)
+        .ok_or_else(|| invalid("invalid `lease`: use the value that Receive returned"))?;
+    let stream = position.lane.stream;
+    if name != murmur2(queue.name.as_bytes()) || stream != queue.stream && !is_deleted(stream) {
+        return Err(invalid(
+            "`lease` belongs to another queue or stream: settle the lease on the queue that issued the lease",
+        ));
+    }
+    let outcome = match settlement.outcome.as_ref() {
+        Some(Said::Done(true)) => Outcome::Done,
+        None | Some(Said::Done(false)) => {
+            return Err(invalid("a settlement has no outcome: specify done, extend_ms, give_back or reject"));
+        }
+        Some(Said::ExtendMs(time)) => {
+            check_lease(*time, "extend_ms").map_err(invalid)?;
+            Outcome::Extend(Duration::from_millis(*time))
+        }
+        Some(Said::GiveBack(v1::GiveBack { delay_ms, reason, untried })) => {
+            check_delay(delay_ms.unwrap_or(0), "give_back.delay_ms").map_err(invalid)?;
+            let delay = delay_ms.map(Duration::from_millis);
+            Outcome::Retry { delay, reason: reason.clone(), untried: *untried }
+        }
+        Some(Said::Reject(reason)) => Outcome::Reject(reason.clone()),
+    };
+    Ok((position, number, outcome))
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_types::{Partition, RegionId, TenantId};
+
+    use super::*;
+
+    fn queue(name: &str, stream: u64) -> GroupId {
+        GroupId { tenant: TenantId::DEFAULT, name: name.to_owned(), stream: StreamId(stream) }
+    }
+
+    #[test]
+    fn lease_identifies_event_and_is_valid_only_in_its_queue() {
+        let lane = Lane { stream: StreamId(5), partition: Partition(3), origin: Origin::first(RegionId(2)) };
+        let position = EventPosition { lane, offset: Offset(77) };
+        let lease = encode_lease(&queue("mails", 5), position, 9);
+        let parse = |queue: GroupId, lease: &[u8], is_deleted| {
+            let settlement = v1::Settlement { lease: lease.to_vec().into(), outcome: Some(Said::Done(true)) };
+            parse_settlement(&queue, &settlement, |_| is_deleted).map_err(|error| error.message)
+        };
+        assert_eq!(parse(queue("mails", 5), &lease, false), Ok((position, 9, Outcome::Done)));
+        assert_eq!(parse(queue("mails", 6), &lease, true), Ok((position, 9, Outcome::Done)), "it is lost there");
+        for other in [queue("bills", 5), queue("mails", 6)] {
+            assert!(parse(other, &lease, false).unwrap_err().contains("another queue or stream"));
+        }
+        assert!(
+            parse(queue("mails", 5), &lease[1..], false)
+                .unwrap_err()
+                .contains("the value that Receive returned")
+        );
+    }
+
+    #[test]
+    fn rejects_settlement_without_valid_outcome() {
+        let parse = |outcome| {
+            let queue = queue("mails", 0);
+            let lease = encode_lease(&queue, EventPosition { lane: Lane::default(), offset: Offset(0) }, 1).into();
+            parse_settlement(&queue, &v1::Settlement { lease, outcome }, |_| false)
+                .map(|(_, _, outcome)| outcome)
+        };
+        assert_eq!(parse(Some(Said::Done(true))), Ok(Outcome::Done));
+        assert_eq!(parse(Some(Said::ExtendMs(5_000))), Ok(Outcome::Extend(Duration::from_secs(5))));
+        for invalid_outcome in [None, Some(Said::Done(false)), Some(Said::ExtendMs(10))] {
+            assert_eq!(parse(invalid_outcome).unwrap_err().reason, Reason::InvalidArgument);
+        }
+        let too_long = v1::GiveBack { delay_ms: Some(900_001), ..v1::GiveBack::default() };
+        assert!(parse(Some(Said::GiveBack(too_long))).unwrap_err().message.contains("give_back.delay_ms"));
+    }
+}

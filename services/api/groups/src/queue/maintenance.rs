@@ -1,0 +1,99 @@
+//! Runs a queue's background tasks while it is busy: expires leases and delays, publishes dead letters, and starts the
+//! stream reader for workers.
+
+use std::time::Duration;
+
+use meridian_wire::ApiError;
+use tokio::time::Instant;
+
+use super::handle::QueueHandle;
+use super::reader::run_reader;
+
+/// Maximum interval between checks of the queue's timers.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Consecutive failures to publish dead letters before a warning is logged. An election causes fewer.
+const WARN_AFTER_FAILURES: u32 = 10;
+
+impl QueueHandle {
+    /// Starts the background tasks that are needed and not yet running. `has_worker` is true if a worker is requesting
+    /// events.
+    pub fn start_tasks(&self, has_worker: bool) -> Result<(), ApiError> {
+        let ((starts_maintenance, starts_reader), _) = self.update(|work, now| {
+            let starts_maintenance = !work.queue.is_idle() && !std::mem::replace(&mut work.has_maintenance_task, true);
+            if !has_worker {
+                return (starts_maintenance, false);
+            }
+            work.last_request_at = now.instant;
+            let starts_reader = !std::mem::replace(&mut work.is_reading, true);
+            // Until the new reader has caught up, the queue cannot be reported as empty.
+            work.has_caught_up &= !starts_reader;
+            (starts_maintenance, starts_reader)
+        })?;
+        if starts_maintenance {
+            self.spawn_until_drain(run_maintenance(self.clone()));
+        }
+        if starts_reader {
+            self.spawn_until_drain(run_reader(self.clone()));
+            let queue = self.clone();
+            self.spawn_until_drain(async move { Box::pin(queue.recount_dead_letters()).await });
+        }
+        Ok(())
+    }
+}
+
+impl QueueHandle {
+    /// Spawns a task that is cancelled when the node drains, so that it releases the node's storage.
+    fn spawn_until_drain(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let manager = self.manager.clone();
+        tokio::spawn(async move {
+            tokio::select! {
+                () = manager.until_draining() => {}
+                () = task => {}
+            }
+        });
+    }
+}
+
+async fn run_maintenance(queue: QueueHandle) {
+    let mut failures = 0_u32;
+    loop {
+        // A deleted stream cannot be read. In-flight events wait in case the stream is undeleted.
+        let stream_exists = queue.manager.catalog().state().stream(queue.id.stream).is_some();
+        let polled = queue.update(|work, now| {
+            let has_expired = work.queue.tick(now);
+            work.has_maintenance_task = stream_exists && !work.queue.is_idle();
+            (has_expired, work.has_maintenance_task, work.queue.has_failed_jobs(), work.queue.next_timer())
+        });
+        // The queue was deleted or reset.
+        let Ok(((has_expired, is_active, has_dead_letters, next_timer), _)) = polled else { return };
+        if has_expired {
+            queue.cell.event_available.notify_one();
+        }
+        if !is_active || queue.coordinator.is_stale() {
+            return;
+        }
+        let mut wake_at = Instant::now() + POLL_INTERVAL;
+        if has_dead_letters {
+            match Box::pin(queue.publish_dead_letters()).await {
+                Ok(()) => {
+                    failures = 0;
+                    continue;
+                }
+                Err(error) => {
+                    failures = failures.saturating_add(1);
+                    if failures == WARN_AFTER_FAILURES {
+                        tracing::warn!(queue = %queue.id.name, %error, "cannot publish dead letters; the queue retains them and will retry");
+                    }
+                    tracing::debug!(queue = %queue.id.name, %error, "failed to publish dead letters; will retry");
+                    // Newly rejected events do not shorten the backoff.
+                    tokio::time::sleep_until(wake_at).await;
+                    continue;
+                }
+            }
+        }
+        if let Some(next_timer) = next_timer {
+            wake_at = wake_at.min(next_timer.into());
+        }
+        let _ = tokio::time::timeout_at(wake_at, queue.cell.maintenance_due.notified()).await;
+    }
+}

@@ -1,0 +1,241 @@
+//! Routes a request to a group's coordinator, in this region or in the region where the group is active.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures::future::join_all;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
+use meridian_coordination::stored::GroupId;
+use meridian_region::Route;
+use meridian_types::{NodeId, RegionId, StreamId, StreamName, TenantId};
+use meridian_wire::{ApiError, Reason, v1};
+use tokio::time::Instant;
+use v1::ask_group_request::Ask;
+use v1::ask_group_response::Answer;
+
+use super::errors::not_leader;
+use crate::manager::GroupManager;
+use meridian_reads::gather::GATHER_TIMEOUT;
+use meridian_reads::peers::PeerError;
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// Maximum time that the creation of a global group waits for the other regions to see it.
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout for querying another region about a group.
+const REMOTE_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+/// If a region has not responded after this delay, the query is also relayed through the other regions.
+const RELAY_DELAY: Duration = Duration::from_millis(300);
+
+/// Detail of GROUP_NOT_FOUND between regions: the term of the deleted group. Nodes before release 0.3.0 omit it.
+pub(super) const DELETED_TERM: &str = "deleted_term";
+
+/// Another region's report on a group.
+pub(crate) struct RemoteGroupStatus {
+    /// Whether the group is active in the reporting region.
+    pub is_active: bool,
+    pub group: v1::Group,
+    /// The term of a group that the region has deleted. `group` is empty then.
+    pub deleted_term: Option<u64>,
+}
+
+/// A region responded neither directly nor through a relay.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RegionUnreachable;
+
+/// The report of each other region. `Ok(None)` means that the region has no such group.
+pub(crate) type RegionStatuses = Vec<(RegionId, Result<Option<RemoteGroupStatus>, RegionUnreachable>)>;
+
+impl GroupManager {
+    /// Sends an operation to the group's coordinator, retrying with its successor if it does not respond. The operation
+    /// may run twice if a coordinator dies before responding.
+    pub async fn call_coordinator(&self, id: &GroupId, start: Vec<u8>, operation: Ask) -> Result<Answer, ApiError> {
+        let request = v1::AskGroupRequest { start: start.into(), ..group_request(id, operation) };
+        Box::pin(self.send_to_coordinator(id, request)).await
+    }
+
+    async fn send_to_coordinator(&self, id: &GroupId, request: v1::AskGroupRequest) -> Result<Answer, ApiError> {
+        let deadline = Instant::now() + GATHER_TIMEOUT;
+        let is_transient = |error: &ApiError| match error.reason {
+            Reason::NotLeader | Reason::ShardUnreachable => true,
+            // The coordinator may see a new stream slightly later than this node.
+            Reason::StreamNotFound => {
+                error.retry_after.is_some() && self.catalog().state().stream(id.stream).is_some()
+            }
+            _ => false,
+        };
+        loop {
+            let response = match self.region().route(self.shard_of_group(id)) {
+                Route::Local(_) => self.coordinate(id.clone(), request.clone()).await,
+                Route::Remote(node) => match self.reads().peers().query_group(node, request.clone()).await {
+                    Ok(response) => into_result(response),
+                    Err(PeerError::Rejected(error)) => Err(error),
+                    Err(PeerError::Unreachable(reason)) => {
+                        tracing::debug!(%node, reason, "the group coordinator is unreachable");
+                        Err(not_leader())
+                    }
+                },
+                Route::NoLeader => Err(not_leader()),
+            };
+            match response {
+                Err(error) if is_transient(&error) && Instant::now() < deadline => {
+                    tokio::time::sleep(RETRY_INTERVAL).await;
+                }
+                response => return response,
+            }
+        }
+    }
+
+    /// Handles a group request from another node. A request from this region is served only if this node is the
+    /// coordinator. A request from another region is routed, because that region does not know the local leaders.
+    pub async fn handle_peer_group_request(
+        &self,
+        request: v1::AskGroupRequest,
+        is_same_region: bool,
+    ) -> v1::AskGroupResponse {
+        if request.in_region > 0 {
+            return self.relay_group_query(request).await;
+        }
+        let (tenant, stream) = (TenantId(request.tenant), StreamId(request.stream_id));
+        let id = GroupId { tenant, name: request.group.clone(), stream };
+        let response = match &request.ask {
+            _ if StreamName::new(id.name.as_str()).is_err() => {
+                Err(ApiError::new(Reason::BadName, "invalid group name"))
+            }
+            _ if is_same_region => self.coordinate(id, request).await,
+            Some(Ask::Get(_)) => self.send_to_coordinator(&id, request).await,
+            _ => Err(ApiError::new(
+                Reason::PeerRefused,
+                "a node of another region cannot change this group: only requests for the group's state \
+                 are allowed",
+            )),
+        };
+        let response = response.unwrap_or_else(|error| Answer::Error(error.into()));
+        v1::AskGroupResponse { answer: Some(response), in_region: 0 }
+    }
+
+    /// Relays a query for a region that cannot reach the target region directly.
+    async fn relay_group_query(&self, request: v1::AskGroupRequest) -> v1::AskGroupResponse {
+        let in_region = request.in_region;
+        let nodes = self.reads().nodes_in(|region| u32::from(region.0) == in_region);
+        // Clear `in_region`, so that the target responds itself and nothing is relayed twice.
+        let query = self.query_nodes(nodes, v1::AskGroupRequest { in_region: 0, ..request });
+        let response = tokio::time::timeout(REMOTE_QUERY_TIMEOUT, query).await.ok().flatten();
+        let response = response.unwrap_or_else(|| Answer::Error(not_leader().into()));
+        v1::AskGroupResponse { answer: Some(response), in_region }
+    }
+
+    /// Waits, up to a timeout, until the other regions have seen a global group. Until then, a member there would
+    /// create a regional group.
+    pub(crate) async fn until_group_propagated(&self, id: &GroupId) {
+        let deadline = Instant::now() + PROPAGATION_TIMEOUT;
+        let waits = self.other_regions().into_iter().map(|region| async move {
+            while self.group_status_in(region, id).await.is_none() && Instant::now() < deadline {
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+        });
+        join_all(waits).await;
+    }
+
+    /// Returns the other regions that have nodes. An empty region would never respond.
+    fn other_regions(&self) -> BTreeSet<RegionId> {
+        let (state, home) = (self.catalog().state(), self.host().local_origin().region);
+        state.nodes().map(|node| node.region).filter(|region| *region != home).collect()
+    }
+
+    /// Queries all other regions about a group. `is_active_here` tells standby regions that this region has active
+    /// members, so they must not take over.
+    pub(crate) async fn query_group_statuses(&self, id: &GroupId, is_active_here: bool) -> RegionStatuses {
+        let active_region_id: u32 = if is_active_here { self.host().local_origin().region.0.into() } else { 0 };
+        let regions = self.other_regions().into_iter();
+        join_all(regions.map(|region| async move { (region, self.query_group_status(region, id, active_region_id).await) }))
+            .await
+    }
+
+    /// Returns a region's report on a group, or `None` if the region is unreachable or has no such group.
+    pub(crate) async fn group_status_in(&self, region: RegionId, id: &GroupId) -> Option<RemoteGroupStatus> {
+        self.query_group_status(region, id, 0).await.ok().flatten().filter(|status| status.deleted_term.is_none())
+    }
+
+    async fn query_group_status(
+        &self,
+        region: RegionId,
+        id: &GroupId,
+        active_region_id: u32,
+    ) -> Result<Option<RemoteGroupStatus>, RegionUnreachable> {
+        let name = self.catalog().state().region(region).ok_or(RegionUnreachable)?.name.to_string();
+        let operation = Ask::Get(v1::GetGroupRequest::default());
+        let request = v1::AskGroupRequest { works_in: active_region_id, ..group_request(id, operation) };
+        let direct = self.query_nodes(self.reads().nodes_in(|other| other == region), request.clone());
+        let relayed = async move {
+            tokio::time::sleep(RELAY_DELAY).await;
+            let home = self.host().local_origin().region;
+            let relay_nodes = self.reads().nodes_in(|other| other != region && other != home);
+            self.query_nodes(relay_nodes, v1::AskGroupRequest { in_region: region.0.into(), ..request }).await
+        };
+        let response = first_some([direct.boxed(), relayed.boxed()].into_iter().collect());
+        match tokio::time::timeout(REMOTE_QUERY_TIMEOUT, response).await.ok().flatten().ok_or(RegionUnreachable)? {
+            Answer::Group(v1::CreateGroupResponse { group: Some(group), .. }) => {
+                Ok(Some(RemoteGroupStatus { is_active: group.active_region == name, group, deleted_term: None }))
+            }
+            Answer::Error(error) => {
+                let error = ApiError::from_message(&error);
+                let deleted_term = error.metadata.get(DELETED_TERM).and_then(|term| term.parse::<u64>().ok());
+                let status = RemoteGroupStatus { is_active: false, group: v1::Group::default(), deleted_term };
+                Ok(deleted_term.is_some().then_some(status))
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// Queries `nodes` concurrently, and returns the first definitive response about the target region.
+    async fn query_nodes(&self, nodes: Vec<NodeId>, request: v1::AskGroupRequest) -> Option<Answer> {
+        let in_region = request.in_region;
+        let query_node = |node| {
+            let request = request.clone();
+            async move {
+                let reply = self.reads().peers().query_group(node, request).await.ok()?;
+                reply.answer.filter(|response| reply.in_region == in_region && is_definitive(response))
+            }
+        };
+        first_some(nodes.into_iter().map(query_node).collect()).await
+    }
+}
+
+/// Returns the first result that is `Some`.
+async fn first_some<T>(mut pending: FuturesUnordered<impl Future<Output = Option<T>>>) -> Option<T> {
+    while let Some(response) = pending.next().await {
+        if response.is_some() {
+            return response;
+        }
+    }
+    None
+}
+
+/// Whether the response is the group or GROUP_NOT_FOUND. Any other response means that the node does not know.
+fn is_definitive(response: &Answer) -> bool {
+    match response {
+        Answer::Group(_) => true,
+        Answer::Error(error) => ApiError::from_message(error).reason == Reason::GroupNotFound,
+        _ => false,
+    }
+}
+
+/// Builds a request for the group's coordinator.
+pub(super) fn group_request(id: &GroupId, operation: Ask) -> v1::AskGroupRequest {
+    v1::AskGroupRequest {
+        tenant: id.tenant.0,
+        stream_id: id.stream.0,
+        group: id.name.clone(),
+        ask: Some(operation),
+        ..v1::AskGroupRequest::default()
+    }
+}
+
+fn into_result(response: v1::AskGroupResponse) -> Result<Answer, ApiError> {
+    match response.answer {
+        Some(Answer::Error(error)) => Err(ApiError::from_message(&error)),
+        Some(response) => Ok(response),
+        None => Err(ApiError::new(Reason::Internal, "the group coordinator returned an empty response")),
+    }
+}

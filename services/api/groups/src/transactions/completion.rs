@@ -1,0 +1,164 @@
+//! Completes a decided transaction: writes markers to its lanes and commits its groups' positions. Each step is
+//! idempotent and is retried until it succeeds.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::{FutureExt as _, StreamExt as _};
+use meridian_batch::Marker;
+use meridian_coordination::stored::GroupId;
+use meridian_coordination::transactions::TransactionKey;
+use meridian_types::{Cursor, Lane, Offset, Partition, ProducerEpoch, ProducerId, StreamId, TenantId};
+use meridian_wire::{ApiError, Reason, v1};
+use tokio::time::{Instant, sleep};
+use v1::ask_group_request::Ask;
+use v1::stored_transaction::State;
+
+use crate::manager::GroupManager;
+use crate::runtime::coordinator::Coordinator;
+use crate::runtime::row_writer::CommitError;
+use meridian_gateway::publish::batch::AckPolicy;
+
+/// Maximum number of lanes and groups that are updated concurrently.
+const MAX_CONCURRENT_WRITES: usize = 256;
+const MARKER_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_BACKOFF: Duration = Duration::from_millis(200);
+/// Failed attempts before a warning is logged. An election causes fewer.
+const WARN_AFTER_ATTEMPTS: u32 = 25;
+
+impl GroupManager {
+    /// Completes a decided transaction. If leadership is lost, the next coordinator continues. `key` is `None` if no
+    /// transactional id owns the transaction.
+    pub(super) fn complete_transaction(
+        self,
+        coordinator: Arc<Coordinator>,
+        key: Option<TransactionKey>,
+        decided: v1::StoredTransaction,
+    ) -> BoxFuture<'static, ()> {
+        async move {
+            let result = tokio::select! {
+                () = self.until_draining() => return,
+                result = self.apply_outcome(&coordinator, key.as_ref().map(|key| key.0), &decided) => result,
+            };
+            if let (Ok(()), Some(key), Some(table)) = (result, key, coordinator.transactions.get()) {
+                self.update_transactions(&coordinator, table, |table, now| table.on_completed(key, now));
+                coordinator.transaction_ended.send_replace(());
+            }
+        }
+        .boxed()
+    }
+
+    async fn apply_outcome(
+        &self,
+        coordinator: &Coordinator,
+        tenant: Option<TenantId>,
+        decided: &v1::StoredTransaction,
+    ) -> Result<(), CommitError> {
+        // Until the decision is persisted, the next coordinator could decide differently.
+        let ticket = coordinator.writer.last_ticket();
+        while let Err(error) = coordinator.writer.until_committed(ticket).await {
+            if error == CommitError::NotLeader {
+                return Err(error);
+            }
+        }
+        let producer = decided.producer.unwrap_or_default();
+        let marker = Marker {
+            producer: ProducerId(producer.id),
+            epoch: ProducerEpoch(i16::try_from(producer.epoch).unwrap_or(i16::MAX)),
+            is_committed: decided.state() == State::Committing,
+            number: decided.number,
+            fences: decided.fences,
+        };
+        let mut writes: Vec<BoxFuture<'_, Result<(), CommitError>>> = Vec::new();
+        for lane in &decided.lanes {
+            let write = move || self.write_marker(StreamId(lane.stream_id), Partition(lane.partition), marker);
+            writes.push(retry_until_done(coordinator, &decided.id, write).boxed());
+        }
+        if let Some(tenant) = tenant.filter(|_| marker.is_committed) {
+            for positions in &decided.positions {
+                writes.push(
+                    retry_until_done(coordinator, &decided.id, move || self.commit_group_positions(tenant, positions)).boxed(),
+                );
+            }
+        }
+        let results: Vec<_> = futures::stream::iter(writes).buffer_unordered(MAX_CONCURRENT_WRITES).collect().await;
+        results.into_iter().collect()
+    }
+
+    async fn write_marker(&self, stream: StreamId, partition: Partition, marker: Marker) -> Result<(), ApiError> {
+        let state = self.catalog().state();
+        let Some(row) = state.stream(stream) else { return self.ok_if_deleted(stream) };
+        let ack_policy = AckPolicy { regions: row.settings.min_regions, deadline: Instant::now() + MARKER_TIMEOUT };
+        let queued = self
+            .gateway()
+            .enqueue(self.gateway().check_marker(row, partition, marker, ack_policy)?)
+            .await?;
+        match self.gateway().finish_publish(queued).await {
+            // The lane already has this epoch or a later one. Its open transaction must still be ended.
+            Err(error)
+                if marker.fences
+                    && matches!(error.reason, Reason::ProducerFenced | Reason::OutOfSequence) =>
+            {
+                let non_fencing = self.gateway().check_marker(
+                    row,
+                    partition,
+                    Marker { fences: false, ..marker },
+                    ack_policy,
+                )?;
+                self.gateway().finish_publish(self.gateway().enqueue(non_fencing).await?).await.map(drop)
+            }
+            published => published.map(drop),
+        }
+    }
+
+    async fn commit_group_positions(
+        &self,
+        tenant: TenantId,
+        positions: &v1::TransactionPositions,
+    ) -> Result<(), ApiError> {
+        let Some(stream) = positions.lanes.first().and_then(|first| Some(StreamId(first.lane?.stream_id)))
+        else {
+            return Ok(());
+        };
+        if self.catalog().state().stream(stream).is_none() {
+            return self.ok_if_deleted(stream);
+        }
+        let (mut cursor, mut notes) = (Cursor::start(stream), Vec::new());
+        for v1::CommittedLane { lane, next, note, .. } in &positions.lanes {
+            let Some(Ok(Lane { origin, partition, .. })) = lane.as_ref().map(Lane::try_from) else {
+                continue;
+            };
+            cursor.set(origin, partition, Offset(*next));
+            notes.extend((!note.is_empty()).then(|| v1::LaneNote { lane: *lane, note: note.clone() }));
+        }
+        let commit =
+            v1::CommitRequest { cursor: cursor.to_bytes().into(), notes, ..v1::CommitRequest::default() };
+        let id = GroupId { tenant, name: positions.group.clone(), stream };
+        self.call_coordinator(&id, Vec::new(), Ask::CommitOfTransaction(commit)).await.map(drop)
+    }
+
+    /// Succeeds if the unknown stream was deleted and so needs no update. Otherwise it may be new and not yet in this
+    /// node's catalog.
+    fn ok_if_deleted(&self, stream: StreamId) -> Result<(), ApiError> {
+        if self.catalog().state().is_deleted(stream) { Ok(()) } else { Err(self.not_ready()) }
+    }
+}
+
+async fn retry_until_done<F: Future<Output = Result<(), ApiError>>>(
+    coordinator: &Coordinator,
+    id: &str,
+    write: impl Fn() -> F,
+) -> Result<(), CommitError> {
+    for attempt in 1_u32.. {
+        if coordinator.is_stale() {
+            break;
+        }
+        let Err(error) = write().await else { return Ok(()) };
+        if attempt == WARN_AFTER_ATTEMPTS {
+            tracing::warn!(transactional_id = id, %error, "failed to end a transaction; readers are blocked until a retry succeeds");
+        }
+        sleep(RETRY_BACKOFF).await;
+    }
+    Err(CommitError::NotLeader)
+}

@@ -1,0 +1,104 @@
+//! Ensures that no transaction stays open. A new coordinator resumes the transactions in its log, timeouts are
+//! enforced, and lane leaders report lingering transactions.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use meridian_coordination::transactions::KEY_PREFIX;
+use meridian_shard::ShardHandle;
+use meridian_types::{LeaderEpoch, ShardId};
+use meridian_wire::{ApiError, v1};
+use tokio::time::{MissedTickBehavior, interval};
+use v1::transaction_request::{Ask, Lingering};
+
+use super::super::lookup::wait_applied;
+use super::super::errors::not_leader;
+use crate::manager::GroupManager;
+use meridian_reads::state_rows::RowQuery;
+use meridian_reads::local_replicas::run_blocking;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// A transaction that has been open in a lane for this long is reported, and then again at this interval.
+const LINGER_THRESHOLD: Duration = Duration::from_secs(15);
+
+impl GroupManager {
+    /// Monitors timeouts, lingering transactions and stalls. Never returns.
+    pub async fn run_transaction_monitor(self) {
+        tokio::join!(self.watch_timeouts(), self.watch_lanes());
+    }
+
+    async fn watch_timeouts(&self) {
+        let mut ticker = interval(POLL_INTERVAL);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut resumed: BTreeMap<ShardId, LeaderEpoch> = BTreeMap::new();
+        loop {
+            ticker.tick().await;
+            if !self.gateway().transactions_enabled() {
+                continue;
+            }
+            let home = self.host().local_origin();
+            for shard in self.host().all().into_iter().filter(|shard| shard.id.origin == home) {
+                let Some(epoch) =
+                    shard.progress().leader_epoch.filter(|epoch| resumed.get(&shard.id) != Some(epoch))
+                else {
+                    continue;
+                };
+                // A shard without a majority must not delay the timeouts of the others.
+                if let Ok(Ok(())) = tokio::time::timeout(POLL_INTERVAL * 4, self.resume_transactions(&shard)).await {
+                    resumed.insert(shard.id, epoch);
+                }
+            }
+            for coordinator in self.coordinators().all() {
+                if let Some(table) = coordinator.transactions.get() {
+                    self.update_transactions(&coordinator, table, |table, now| table.tick(now));
+                }
+            }
+        }
+    }
+
+    /// Loads the transactions in a shard's log into memory, if there are any.
+    async fn resume_transactions(&self, leader: &ShardHandle) -> Result<(), ApiError> {
+        wait_applied(leader).await?;
+        let probe = RowQuery { prefix: KEY_PREFIX.to_vec(), after: None, limit: 1 };
+        if self.reads().read_local_rows(vec![leader.id], probe).await?.iter().all(|(_, rows)| rows.is_empty()) {
+            return Ok(());
+        }
+        let coordinator = self.coordinators().for_shard(leader).ok_or_else(not_leader)?;
+        self.load_transactions(&coordinator).await.map(drop)
+    }
+
+    async fn watch_lanes(&self) {
+        let mut ticker = interval(LINGER_THRESHOLD);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticker.tick().await;
+            if self.gateway().transactions_enabled()
+                && let Err(error) = Box::pin(self.report_lingering()).await
+            {
+                tracing::debug!(%error, "failed to report lingering transactions; will retry");
+            }
+        }
+    }
+
+    async fn report_lingering(&self) -> Result<(), ApiError> {
+        let (reader, home, now) = (self.host().reader(), self.host().local_origin(), self.clock().now());
+        for (lane, open) in run_blocking(move || reader.open_transactions()).await? {
+            let is_leader = |shard| self.host().get(shard).is_some_and(|shard| shard.progress().leader_epoch.is_some());
+            // Use the absolute difference, because a clock may have been ahead.
+            let is_recent = u128::from(now.0.abs_diff(open.started_at.time().0)) < LINGER_THRESHOLD.as_millis();
+            let tenant = self.catalog().state().stream(lane.stream).map(|row| row.tenant);
+            let Some(tenant) = tenant.filter(|_| {
+                lane.origin == home && !is_recent && self.reads().shard_of(lane).is_some_and(is_leader)
+            }) else {
+                continue;
+            };
+            let request = v1::TransactionRequest {
+                producer: Some(v1::TransactionProducer { id: open.producer.0, epoch: open.epoch.0.into() }),
+                ask: Some(Ask::Lingering(Lingering { lane: Some(lane.into()), first: open.first_offset.0 })),
+                ..v1::TransactionRequest::default()
+            };
+            self.call_transaction_coordinator(tenant, request).await?;
+        }
+        Ok(())
+    }
+}

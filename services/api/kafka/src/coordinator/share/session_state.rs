@@ -1,0 +1,259 @@
+//! State of a share session: the partitions that its client fetches, and the lease of each delivered offset. It does no
+//! I/O; the caller passes in the time.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use kafka_protocol::ResponseError;
+use meridian_coordination::kafka::assignors::TopicPartition;
+
+use super::budget::{MemoryBudget, Reservation};
+
+/// Per-session limits on partitions and outstanding leases.
+const MAX_PARTITIONS: usize = 5_000;
+const MAX_LEASES: usize = 10_000;
+/// Memory charged per session, per partition and per lease.
+const SESSION_BYTES: usize = 2 << 10;
+const PARTITION_BYTES: usize = 48;
+const LEASE_BYTES: usize = 200;
+
+/// The partition and offset by which Kafka clients identify an event.
+pub(crate) type RecordPosition = (TopicPartition, i64);
+
+/// The lease on an event that was delivered to a client.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Lease {
+    pub stream: Arc<str>,
+    /// Identifies the lease to the backend.
+    pub token: Bytes,
+    pub expires_at: Instant,
+    /// Length of the lease, and of each renewal.
+    pub duration: Duration,
+}
+
+/// Kafka's acknowledge type for an event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AckType {
+    /// The client found no event at the offset.
+    Gap,
+    Accept,
+    Release,
+    Reject,
+    /// The client needs more time.
+    Renew,
+}
+
+/// Acknowledgements for a range of offsets: one type code for the whole range, or one per offset.
+#[derive(Clone, Debug)]
+pub(crate) struct AckBatch {
+    pub first: i64,
+    pub last: i64,
+    pub ack_types: Vec<i8>,
+}
+
+impl AckBatch {
+    fn ack_types(&self) -> Option<Vec<AckType>> {
+        const BY_CODE: [AckType; 5] =
+            [AckType::Gap, AckType::Accept, AckType::Release, AckType::Reject, AckType::Renew];
+        let is_complete = self.ack_types.len() == 1 || self.ack_types.len() as u64 == self.count();
+        let decode = |code: &i8| BY_CODE.get(usize::try_from(*code).ok()?).copied();
+        self.ack_types.iter().map(decode).collect::<Option<_>>().filter(|_| is_complete)
+    }
+
+    fn count(&self) -> u64 {
+        self.last.abs_diff(self.first).saturating_add(1)
+    }
+}
+
+/// A partition's acknowledgements, matched to their leases.
+#[derive(Debug, Default)]
+pub(crate) struct ResolvedAcks {
+    pub leases: Vec<(RecordPosition, Lease, AckType)>,
+    /// Whether an acknowledged offset has no lease in this session.
+    pub has_unknown_offsets: bool,
+}
+
+/// The epoch, partitions and leases of a share session.
+#[derive(Debug)]
+pub(crate) struct SessionState {
+    /// Epoch expected in the next request.
+    epoch: i32,
+    partitions: BTreeSet<TopicPartition>,
+    leases: BTreeMap<RecordPosition, Lease>,
+    reservation: Reservation,
+}
+
+impl SessionState {
+    /// Returns `None` if the memory budget is exhausted.
+    pub fn new(budget: &MemoryBudget) -> Option<Self> {
+        let reservation = budget.reserve(SESSION_BYTES)?;
+        Some(Self { epoch: 1, partitions: BTreeSet::new(), leases: BTreeMap::new(), reservation })
+    }
+
+    /// Increments the session epoch and returns `true` if `epoch` is the expected one.
+    pub fn advance_epoch(&mut self, epoch: i32) -> bool {
+        let is_next = epoch == self.epoch;
+        if is_next {
+            self.epoch = epoch.checked_add(1).unwrap_or(1);
+        }
+        is_next
+    }
+
+    /// Adds and removes partitions, and returns the new set. Leases on removed partitions can still be settled.
+    ///
+    /// # Errors
+    /// There are too many partitions. The session is then unusable.
+    pub fn update_partitions(
+        &mut self,
+        added: impl Iterator<Item = TopicPartition>,
+        forgotten: impl Iterator<Item = TopicPartition>,
+    ) -> Result<Vec<TopicPartition>, ResponseError> {
+        self.partitions.extend(added);
+        for partition in forgotten {
+            self.partitions.remove(&partition);
+        }
+        if self.partitions.len() > MAX_PARTITIONS || !self.reserve(0) {
+            self.partitions.clear();
+            return Err(ResponseError::ShareSessionLimitReached);
+        }
+        Ok(self.partitions.iter().copied().collect())
+    }
+
+    /// Returns how many more events the session may lease. Expired leases are kept while there is capacity, because the
+    /// backend accepts a late acknowledgement until the event is redelivered.
+    pub fn lease_capacity(&mut self, requested: usize, now: Instant) -> usize {
+        let fits = |state: &mut Self| state.leases.len() + requested <= MAX_LEASES && state.reserve(requested);
+        if !fits(self) {
+            self.leases.retain(|_, lease| now < lease.expires_at);
+        }
+        let limit = requested.min(MAX_LEASES.saturating_sub(self.leases.len()));
+        let has_capacity = self.reserve(limit);
+        // Release the reservation, so that a waiting fetch does not block other sessions.
+        self.reserve(0);
+        if has_capacity { limit } else { 0 }
+    }
+
+    /// Stores leases. Returns `false` if the memory budget is exhausted.
+    pub fn insert_leases(&mut self, leases: &[(RecordPosition, Lease)]) -> bool {
+        let has_capacity = self.reserve(leases.len());
+        if has_capacity {
+            self.leases.extend(leases.iter().cloned());
+        }
+        has_capacity
+    }
+
+    /// Matches acknowledgements to leases. The leases remain until [`Self::on_settled`], so the client can retry.
+    ///
+    /// # Errors
+    /// Offsets are not ascending, or an acknowledge type is unknown or missing.
+    pub fn resolve_acks(&self, partition: TopicPartition, batches: &[AckBatch]) -> Result<ResolvedAcks, ResponseError> {
+        let (mut resolved, mut previous_offset) = (ResolvedAcks::default(), -1);
+        for batch in batches {
+            let is_ascending = previous_offset < batch.first && batch.first <= batch.last;
+            let ack_types = batch.ack_types().filter(|_| is_ascending).ok_or(ResponseError::InvalidRequest)?;
+            previous_offset = batch.last;
+            let offsets_per_type = if ack_types.len() == 1 { batch.count() } else { 1 };
+            let mut unmatched =
+                offsets_per_type * ack_types.iter().filter(|ack_type| **ack_type != AckType::Gap).count() as u64;
+            for (position, lease) in self.leases.range((partition, batch.first)..=(partition, batch.last)) {
+                let ack_type = ack_types[(position.1.abs_diff(batch.first) / offsets_per_type) as usize];
+                unmatched -= u64::from(ack_type != AckType::Gap);
+                resolved.leases.push((*position, lease.clone(), ack_type));
+            }
+            resolved.has_unknown_offsets |= unmatched > 0;
+        }
+        Ok(resolved)
+    }
+
+    /// Removes a lease that the backend has settled.
+    pub fn on_settled(&mut self, position: &RecordPosition, lease: &Lease) {
+        if self.leases.get(position).is_some_and(|current| current.token == lease.token) {
+            self.leases.remove(position);
+            self.reserve(0);
+        }
+    }
+
+    /// Extends a lease that the backend has renewed.
+    pub fn on_renewed(&mut self, position: &RecordPosition, lease: &Lease, now: Instant) {
+        if let Some(current) = self.leases.get_mut(position).filter(|current| current.token == lease.token) {
+            current.expires_at = now + current.duration;
+        }
+    }
+
+    /// Removes and returns all leases.
+    pub fn take_leases(&mut self) -> Vec<Lease> {
+        std::mem::take(&mut self.leases).into_values().collect()
+    }
+
+    /// Resizes the memory reservation to the current usage plus `extra_leases`. Returns whether that fits.
+    fn reserve(&mut self, extra_leases: usize) -> bool {
+        let leases = (self.leases.len() + extra_leases) * LEASE_BYTES;
+        self.reservation.resize(SESSION_BYTES + self.partitions.len() * PARTITION_BYTES + leases)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use uuid::Uuid;
+
+    use super::*;
+
+    const PARTITION: TopicPartition = TopicPartition { topic: Uuid::max(), partition: 0 };
+
+    const LEASE_DURATION: Duration = Duration::from_secs(30);
+
+    fn state_with_leases(budget: usize, offsets: &[i64], expires_at: Instant) -> SessionState {
+        let mut state = SessionState::new(&MemoryBudget::new(Arc::default(), budget)).unwrap();
+        let lease = Lease { stream: "orders".into(), token: Bytes::new(), expires_at, duration: LEASE_DURATION };
+        let leases: Vec<_> = offsets.iter().map(|offset| ((PARTITION, *offset), lease.clone())).collect();
+        assert!(state.insert_leases(&leases));
+        state
+    }
+
+    #[test]
+    fn ack_type_applies_per_offset_or_per_range() {
+        let state = state_with_leases(1 << 20, &[3, 4, 6], Instant::now());
+        let resolve = |batches: &[(i64, i64, &[i8])]| {
+            let batch = |&(first, last, ack_types): &(i64, i64, &[i8])| AckBatch {
+                first,
+                last,
+                ack_types: ack_types.into(),
+            };
+            let resolved = state.resolve_acks(PARTITION, &batches.iter().map(batch).collect::<Vec<_>>()).ok()?;
+            let ack_types = resolved.leases.iter().map(|(position, _, ack_type)| format!("{} {ack_type:?}", position.1));
+            Some((ack_types.collect::<Vec<_>>().join(", "), resolved.has_unknown_offsets))
+        };
+        assert_eq!(resolve(&[(3, 6, &[1, 2, 0, 3])]), Some(("3 Accept, 4 Release, 6 Reject".into(), false)));
+        assert_eq!(resolve(&[(3, 4, &[1]), (6, 6, &[0])]), Some(("3 Accept, 4 Accept, 6 Gap".into(), false)));
+        assert_eq!(resolve(&[(4, i64::MAX, &[1])]), Some(("4 Accept, 6 Accept".into(), true)));
+        let bad: [(i64, i64, &[i8]); 5] =
+            [(4, 3, &[1]), (-1, 3, &[1]), (3, 3, &[5]), (3, 3, &[]), (3, 6, &[1, 1])];
+        for bad in bad {
+            assert_eq!(resolve(&[bad]), None, "{bad:?}");
+        }
+        assert_eq!(resolve(&[(3, 4, &[1]), (4, 4, &[2])]), None);
+    }
+
+    #[test]
+    fn evicts_expired_leases_when_memory_is_needed() {
+        let now = Instant::now();
+        let expires_at = now + LEASE_DURATION;
+        let mut state = state_with_leases(SESSION_BYTES + 3 * LEASE_BYTES, &[0, 1], expires_at);
+        assert_eq!([state.lease_capacity(1, now), state.lease_capacity(2, now)], [1, 0]);
+        assert_eq!((state.lease_capacity(1, expires_at), state.leases.len()), (1, 2));
+        assert_eq!((state.lease_capacity(3, expires_at), state.leases.len()), (3, 0));
+    }
+
+    #[test]
+    fn renewed_lease_is_not_evicted() {
+        let now = Instant::now();
+        let mut state = state_with_leases(SESSION_BYTES + 3 * LEASE_BYTES, &[0, 1], now);
+        let lease = state.leases[&(PARTITION, 1)].clone();
+        state.on_renewed(&(PARTITION, 1), &lease, now);
+        assert_eq!((state.lease_capacity(2, now), state.leases.len()), (2, 1));
+        state.on_settled(&(PARTITION, 1), &lease);
+        assert!(state.leases.is_empty());
+    }
+}

@@ -1,0 +1,156 @@
+//! Handles DeleteGroups and OffsetDelete.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::delete_groups_response::DeletableGroupResult;
+use kafka_protocol::messages::offset_delete_response::{
+    OffsetDeleteResponsePartition, OffsetDeleteResponseTopic,
+};
+use kafka_protocol::messages::{
+    DeleteGroupsRequest, DeleteGroupsResponse, OffsetDeleteRequest, OffsetDeleteResponse,
+};
+use meridian_types::{Cursor, Lane, Offset};
+use meridian_wire::{ApiError, v1};
+
+use super::native_groups::{list_all, delete_group, get_any, get, list, positions, stream_name, stream_ref};
+use super::commit::{StreamOffsets, commit_stream};
+use super::share::has_members;
+use super::{error_code, permissions};
+use crate::coordinator::GroupName;
+use crate::session::Session;
+use crate::topic::find;
+use crate::{Caller, StreamView, error_codes};
+
+/// Handles DeleteGroups.
+pub(crate) async fn delete_groups<C: Caller>(
+    session: &Session<C>,
+    _version: i16,
+    request: DeleteGroupsRequest,
+) -> DeleteGroupsResponse {
+    let mut results = Vec::with_capacity(request.groups_names.len());
+    for id in request.groups_names {
+        let deleted = delete(session, &id).await;
+        results.push(DeletableGroupResult::default().with_error_code(error_code(deleted)).with_group_id(id));
+    }
+    DeleteGroupsResponse::default().with_results(results)
+}
+
+async fn delete<C: Caller>(session: &Session<C>, id: &str) -> Result<(), ResponseError> {
+    let caller = session.caller();
+    let name = GroupName::resolve(caller, id)?;
+    if !permissions::permitted_groups(session, permissions::VIEW, &name).await?.is_empty() {
+        return Err(ResponseError::NonEmptyGroup);
+    }
+    for group in session.groups().with_name(&name) {
+        group.wait_for_released_proxies().await;
+    }
+    let group_error = |error| error_codes::group_error(&error);
+    let (groups, queues) = list_all(caller, name.name.as_str()).await.map_err(group_error)?;
+    // As in ListGroups, a consumer group takes precedence over another stream's queue of the same name.
+    if groups.is_empty() && has_members(session, &name) {
+        return Err(ResponseError::NonEmptyGroup);
+    }
+    let listed = if groups.is_empty() { queues } else { groups };
+    if listed.is_empty() {
+        return Err(ResponseError::GroupIdNotFound);
+    }
+    // A protected group must not be partly deleted. The backend checks the first stream itself, before anything is
+    // deleted.
+    for group in listed.iter().skip(1) {
+        let details = get_any(caller, stream_name(group), &name.name).await.map_err(group_error)?;
+        if details.is_some_and(|details| details.deletion_protection) {
+            return Err(ResponseError::PolicyViolation);
+        }
+    }
+    for group in &listed {
+        delete_group(caller, stream_name(group), &name.name).await.map_err(group_error)?;
+    }
+    Ok(())
+}
+
+/// Handles OffsetDelete.
+pub(crate) async fn offset_delete<C: Caller>(
+    session: &Session<C>,
+    _version: i16,
+    request: OffsetDeleteRequest,
+) -> OffsetDeleteResponse {
+    let response = OffsetDeleteResponse::default();
+    let name = match existing_group(session, &request.group_id).await {
+        Ok(name) => name,
+        Err(error) => return response.with_error_code(error.code()),
+    };
+    let mut topics = Vec::with_capacity(request.topics.len());
+    for topic in request.topics {
+        let indexes: Vec<i32> = topic.partitions.iter().map(|partition| partition.partition_index).collect();
+        let status = error_code(delete_offsets(session, &name, &topic.name, &indexes).await);
+        let partitions = indexes.into_iter().map(|index| {
+            OffsetDeleteResponsePartition::default().with_partition_index(index).with_error_code(status)
+        });
+        let partitions = partitions.collect();
+        topics.push(OffsetDeleteResponseTopic::default().with_name(topic.name).with_partitions(partitions));
+    }
+    response.with_topics(topics)
+}
+
+/// Resolves a group id, and checks that the group exists on some stream.
+async fn existing_group<C: Caller>(session: &Session<C>, id: &str) -> Result<GroupName, ResponseError> {
+    let name = GroupName::resolve(session.caller(), id)?;
+    session.groups().load(session.caller(), &name).await?;
+    let listed = list(session.caller(), name.name.as_str()).await;
+    let is_missing = listed.map_err(|error| error_codes::group_error(&error))?.is_empty();
+    if is_missing { Err(ResponseError::GroupIdNotFound) } else { Ok(name) }
+}
+
+/// Deletes the committed offsets of some partitions of a topic.
+async fn delete_offsets<C: Caller>(
+    session: &Session<C>,
+    name: &GroupName,
+    topic: &str,
+    partitions: &[i32],
+) -> Result<(), ResponseError> {
+    let caller = session.caller();
+    let topic = find::by_name(caller, topic).await.map_err(|error| error_codes::error(&error))?;
+    if topic.is_internal() {
+        return Ok(());
+    }
+    for group in session.groups().with_name(name) {
+        if group.reads_stream(topic.stream().id) {
+            return Err(ResponseError::GroupSubscribedToTopic);
+        }
+        group.wait_for_released_proxies().await;
+    }
+    let lanes = partitions.iter().filter_map(|partition| topic.lane(*partition)).collect();
+    delete_lane_offsets(caller, name, topic.stream(), &lanes).await.map_err(|error| error_codes::group_error(&error))
+}
+
+async fn delete_lane_offsets<C: Caller>(
+    caller: &C,
+    name: &GroupName,
+    stream: &StreamView,
+    deleted: &BTreeSet<Lane>,
+) -> Result<(), ApiError> {
+    let committed = positions(get(caller, stream.name.as_str(), &name.name).await?);
+    if !committed.keys().any(|lane| deleted.contains(lane)) {
+        return Ok(());
+    }
+    let remaining = committed.into_iter().filter(|(lane, _)| !deleted.contains(lane));
+    let lanes: BTreeMap<Lane, (Offset, String)> =
+        remaining.map(|(lane, committed)| (lane, (Offset(committed.next), committed.note))).collect();
+    // A reset clears all of a group's commits, so reset it to the remaining positions and commit them again. As in
+    // Kafka, the group still exists if none remain.
+    let mut cursor = Cursor::start(stream.id);
+    lanes.iter().for_each(|(lane, (next, _))| cursor.set(lane.origin, lane.partition, *next));
+    let from = v1::group_start::From::Cursor(cursor.to_bytes().into());
+    let reset = v1::ResetGroupRequest {
+        stream: Some(stream_ref(stream.name.as_str())),
+        group: name.name.to_string(),
+        to: Some(v1::GroupStart { from: Some(from) }),
+        dry_run: false,
+    };
+    caller.call(reset).await?;
+    if !lanes.is_empty() {
+        commit_stream(caller, None, name, &StreamOffsets { stream: stream.id, name: stream.name.clone(), lanes }).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,188 @@
+//! Authorization for Kafka groups. Native permissions apply to a group on one stream, whereas a Kafka group belongs to
+//! no stream.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use kafka_protocol::ResponseError;
+use meridian_coordination::kafka::claims::Claim;
+use meridian_types::{StreamId, StreamName};
+use meridian_wire::{ApiError, v1};
+
+use super::native_groups::{run_concurrently, get, stream_ref};
+use super::owned_str;
+use crate::coordinator::GroupName;
+use crate::coordinator::group::{Group, MemberContext};
+use crate::session::Session;
+use crate::topic::names;
+use crate::{Caller, error_codes};
+
+/// Native permission names.
+pub(super) const CONSUME: &str = "consume";
+pub(super) const VIEW: &str = "view";
+/// Maximum number of streams tried in one permission check.
+const MAX_CHECKED_STREAMS: usize = 100;
+/// The stream that an audit record names when the client has named none and sees none.
+const PLACEHOLDER_STREAM: &str = "__consumer_offsets";
+
+async fn is_allowed<C: Caller>(caller: &C, permission: &str, resource: String) -> Result<bool, ApiError> {
+    let (principal, permission) = (String::new(), permission.to_owned());
+    let request = v1::CheckAccessRequest { principal, permission, resource };
+    let result = caller.call(request).await?;
+    Ok(result.allowed)
+}
+
+fn resource(group: &GroupName, stream: &str) -> String {
+    format!("{}/{stream}@{}", group.tenant, group.name)
+}
+
+/// Records a denial in the audit log. CheckAccess is not audited, so this makes the call that the client was denied.
+/// Neither call changes anything if the permission has been granted meanwhile.
+async fn audit_denial<C: Caller>(caller: &C, permission: &str, group: &GroupName, stream: &str) {
+    if permission == VIEW {
+        let _ = get(caller, stream, &group.name).await;
+        return;
+    }
+    let leave = v1::HeartbeatRequest {
+        stream: Some(stream_ref(stream)),
+        group: group.name.to_string(),
+        member: "denied".to_owned(),
+        leaves: true,
+        ..v1::HeartbeatRequest::default()
+    };
+    let _ = caller.call(leave).await;
+}
+
+/// Returns the streams to check a permission on: `streams`, or all visible streams if that is empty.
+fn candidate_streams<C: Caller>(caller: &C, streams: Vec<String>) -> Vec<String> {
+    if !streams.is_empty() {
+        return streams;
+    }
+    caller.streams().iter().map(|stream| stream.name.to_string()).collect()
+}
+
+/// Whether the client has a permission for the group on any of the streams, which need not exist.
+async fn has_permission<C: Caller>(
+    caller: &C,
+    permission: &str,
+    group: &GroupName,
+    streams: &[String],
+) -> Result<bool, ResponseError> {
+    let mut resources: Vec<String> =
+        streams.iter().take(MAX_CHECKED_STREAMS).map(|stream| resource(group, stream)).collect();
+    if resources.is_empty() {
+        resources.push(format!("{}/*", group.tenant));
+    }
+    let mut outcome = Ok(false);
+    for resource in resources {
+        match is_allowed(caller, permission, resource).await {
+            Ok(true) => return Ok(true),
+            Err(error) if error.reason.is_passing() => outcome = Err(error_codes::group_error(&error)),
+            // A permanent error, such as an invalid stream name, counts as a denial.
+            Ok(false) | Err(_) => {}
+        }
+    }
+    outcome
+}
+
+/// Fails, and audits the denial, unless the client has the permission for the group on one of the streams.
+async fn require_permission<C: Caller>(
+    caller: &C,
+    permission: &str,
+    group: &GroupName,
+    streams: Vec<String>,
+) -> Result<(), ResponseError> {
+    let streams = candidate_streams(caller, streams);
+    if has_permission(caller, permission, group, &streams).await? {
+        return Ok(());
+    }
+    audit_denial(caller, permission, group, streams.first().map_or(PLACEHOLDER_STREAM, String::as_str)).await;
+    Err(ResponseError::GroupAuthorizationFailed)
+}
+
+/// Returns the active groups with this id on which the client has a permission. The others belong to other teams.
+///
+/// # Errors
+/// The backend is temporarily unavailable.
+pub(super) async fn permitted_groups<C: Caller>(
+    session: &Session<C>,
+    permission: &str,
+    name: &GroupName,
+) -> Result<Vec<Arc<Group<C>>>, ResponseError> {
+    let (caller, mut permitted) = (session.caller(), Vec::new());
+    session.groups().load(caller, name).await?;
+    for group in session.groups().active(name) {
+        let streams = candidate_streams(caller, group.streams().iter().map(ToString::to_string).collect());
+        if has_permission(caller, permission, name, &streams).await? {
+            permitted.push(group);
+        }
+    }
+    Ok(permitted)
+}
+
+/// Checks that the client may view the members of a group that reads these streams.
+///
+/// # Errors
+/// GROUP_AUTHORIZATION_FAILED, or the backend is temporarily unavailable.
+pub(super) async fn check_view<C: Caller>(
+    caller: &C,
+    group: &GroupName,
+    streams: &[StreamName],
+) -> Result<(), ResponseError> {
+    require_permission(caller, VIEW, group, streams.iter().map(ToString::to_string).collect()).await
+}
+
+/// Checks that the client may consume as a group that reads these streams.
+///
+/// # Errors
+/// See [`check_view`].
+pub(super) async fn check_consume<C: Caller>(
+    caller: &C,
+    group: &GroupName,
+    streams: &[StreamName],
+) -> Result<(), ResponseError> {
+    require_permission(caller, CONSUME, group, streams.iter().map(ToString::to_string).collect()).await
+}
+
+/// Builds a member's context from the requested topics that exist and that it may read as this group.
+///
+/// # Errors
+/// The client may not consume as this group at all, or the backend is temporarily unavailable.
+pub(super) async fn authorize_member<C: Caller>(
+    session: &Session<C>,
+    group: &GroupName,
+    member: &str,
+    topics: &[&str],
+) -> Result<MemberContext<C>, ResponseError> {
+    let caller = session.caller();
+    // An existing member's streams were authorized earlier, and are not checked again.
+    let previous_streams = session.groups().find(group, caller, member).and_then(|group| group.member_streams(member));
+    let is_known = |stream: &StreamId| previous_streams.as_ref().is_some_and(|previous_streams| previous_streams.contains_key(stream));
+    let requested = topics.iter().filter_map(|topic| names::resolve(topic, |stream| caller.cached_stream(stream)));
+    let requested = requested.filter(|topic| !topic.is_internal());
+    let mut streams: BTreeMap<StreamId, StreamName> =
+        requested.map(|topic| (topic.stream().id, topic.stream().name.clone())).collect();
+    let unchecked: Vec<(StreamId, String)> = streams
+        .iter()
+        .filter(|(stream, _)| !is_known(stream))
+        .map(|(stream, name)| (*stream, resource(group, name.as_str())))
+        .collect();
+    let checks = unchecked.iter().map(|(_, resource)| is_allowed(caller, CONSUME, resource.clone())).collect();
+    let mut denied = Vec::new();
+    for ((stream, _), result) in unchecked.iter().zip(run_concurrently(checks).await) {
+        if !result.map_err(|error| error_codes::group_error(&error))? {
+            denied.extend(streams.remove(stream));
+        }
+    }
+    if streams.is_empty() && previous_streams.is_none() {
+        // Treat an invalid stream name as a missing topic. A group authorization error would stop the client.
+        let valid_names = topics.iter().filter_map(|topic| StreamName::new(*topic).ok());
+        require_permission(caller, CONSUME, group, valid_names.map(|name| name.to_string()).collect()).await?;
+    }
+    for stream in denied {
+        audit_denial(caller, CONSUME, group, stream.as_str()).await;
+    }
+    let claims =
+        streams.keys().copied().map(Claim::Stream).chain([Claim::Principal(caller.view_key().principal)]).collect();
+    Ok(MemberContext { caller: Some(caller.clone()), host: owned_str(&session.address().to_string()), streams, claims })
+}

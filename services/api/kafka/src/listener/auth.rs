@@ -1,0 +1,122 @@
+//! A connection's authentication state, and the state that all connections of a listener share.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use kafka_protocol::protocol::StrBytes;
+use meridian_access::{Proof, Signature};
+use meridian_wire::ApiError;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+
+use super::Settings;
+use super::error::ErrorLog;
+use crate::backend::{Backend, Caller as _, Peer, Credentials};
+use crate::coordinator::GroupRegistry;
+use crate::gap_notices::GapNotices;
+use crate::session::Session;
+
+/// State shared by all connections of a listener.
+pub(super) struct Listener<B: Backend> {
+    pub backend: B,
+    pub settings: Settings,
+    pub groups: Arc<GroupRegistry<B::Caller>>,
+    pub gap_notices: GapNotices,
+    /// One permit per byte of request memory that is still available.
+    pub request_budget: Arc<Semaphore>,
+    pub log: ErrorLog,
+}
+
+impl<B: Backend> Listener<B> {
+    pub fn new(backend: B, settings: Settings) -> Self {
+        let request_budget = Arc::new(Semaphore::new(settings.max_request_bytes.min(Semaphore::MAX_PERMITS)));
+        Self {
+            backend,
+            settings,
+            groups: Arc::default(),
+            gap_notices: GapNotices::default(),
+            request_budget,
+            log: ErrorLog::default(),
+        }
+    }
+}
+
+/// Authenticates a connection's client and holds its session.
+pub(super) struct ConnectionAuth<B: Backend> {
+    listener: Arc<Listener<B>>,
+    peer: Peer,
+    /// `None` until the client has authenticated.
+    session: Mutex<Option<Session<B::Caller>>>,
+}
+
+impl<B: Backend> ConnectionAuth<B> {
+    /// Creates the state of an unauthenticated connection.
+    pub fn new(listener: Arc<Listener<B>>, peer: Peer) -> Self {
+        Self { listener, peer, session: Mutex::default() }
+    }
+
+    pub fn listener(&self) -> &Listener<B> {
+        &self.listener
+    }
+
+    /// Returns the client's address.
+    pub fn address(&self) -> SocketAddr {
+        self.peer.address
+    }
+
+    /// Authenticates the client with an API key, replacing any earlier identity.
+    ///
+    /// # Errors
+    /// The key is rejected.
+    pub fn authenticate_key(&self, key: String) -> Result<(), ApiError> {
+        self.set_caller(self.listener.backend.authenticate(&self.peer, Credentials::ApiKey(key))?);
+        Ok(())
+    }
+
+    /// Authenticates the client with a SCRAM proof, and returns the server signature.
+    ///
+    /// # Errors
+    /// The proof is rejected.
+    pub fn authenticate_scram(&self, proof: &Proof) -> Result<Signature, ApiError> {
+        let (caller, signature) = self.listener.backend.authenticate_scram(&self.peer, proof)?;
+        self.set_caller(caller);
+        Ok(signature)
+    }
+
+    fn set_caller(&self, caller: B::Caller) {
+        let mut session = self.session.lock();
+        *session = Some(match session.take() {
+            Some(previous) => previous.reauthenticated(caller),
+            None => self.new_session(caller),
+        });
+    }
+
+    /// Returns the session for a request. A client that has sent no key is authenticated now, if its certificate
+    /// suffices or no credentials are required.
+    ///
+    /// # Errors
+    /// A key is required, or the credentials are no longer valid. The client then reconnects, and gets the reason when
+    /// it authenticates.
+    pub fn session(&self, client_id: Option<StrBytes>) -> Result<Session<B::Caller>, ApiError> {
+        let mut session = self.session.lock();
+        if let Some(existing) = &*session {
+            existing.caller().check_credentials()?;
+            return Ok(existing.for_request(client_id));
+        }
+        let initial = self.new_session(self.listener.backend.authenticate(&self.peer, Credentials::Anonymous)?);
+        let next = initial.for_request(client_id);
+        *session = Some(initial);
+        Ok(next)
+    }
+
+    /// Returns the caller if the client is authenticated or needs no key.
+    pub fn caller(&self) -> Option<B::Caller> {
+        let existing = self.session.lock().as_ref().map(|session| session.caller().clone());
+        existing.or_else(|| Some(self.session(None).ok()?.caller().clone()))
+    }
+
+    fn new_session(&self, caller: B::Caller) -> Session<B::Caller> {
+        Session::new(caller, self.peer.address.ip(), self.listener.groups.clone())
+            .with_gap_notices(self.listener.gap_notices.clone())
+    }
+}

@@ -1,0 +1,153 @@
+//! Reads the key-value rows that are stored in shards' logs, from any node of the region.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures::future::{join_all, try_join_all};
+use meridian_region::Route;
+use meridian_storage::StateRow;
+use meridian_types::{NodeId, ShardId, StreamId};
+use meridian_wire::{ApiError, v1};
+
+use crate::gather::{Gathered, unserved_shards};
+use crate::local_replicas::run_blocking;
+use crate::peers::PeerError;
+use crate::reads::Reads;
+
+/// How long a confirmed read waits for a leader before it reads any replica instead.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Selects a page of rows.
+#[derive(Clone, Debug, Default)]
+pub struct RowQuery {
+    /// The prefix of the keys.
+    pub prefix: Vec<u8>,
+    /// If set, only keys after this one are returned.
+    pub after: Option<Vec<u8>>,
+    /// Maximum number of rows per shard.
+    pub limit: usize,
+}
+
+impl RowQuery {
+    fn to_request(&self) -> v1::ReadKeptRequest {
+        v1::ReadKeptRequest {
+            prefix: self.prefix.clone().into(),
+            after: self.after.clone().unwrap_or_default().into(),
+            limit: u32::try_from(self.limit).unwrap_or(u32::MAX),
+            ..v1::ReadKeptRequest::default()
+        }
+    }
+}
+
+pub type RowsByShard = Vec<(ShardId, Vec<StateRow>)>;
+
+impl Reads {
+    /// Reads rows from the given shards. Shards that no reachable node serves are omitted.
+    pub async fn read_rows(
+        &self,
+        shards: impl IntoIterator<Item = ShardId>,
+        query: &RowQuery,
+    ) -> Result<RowsByShard, ApiError> {
+        let local = |shards| self.read_local_rows(shards, query.clone());
+        let remote = |node, shards| self.read_remote_rows(node, shards, query);
+        // Omitted shards are mostly mirrors of a region that has never connected.
+        let Gathered { parts, .. } = self.gather(shards, Duration::ZERO, local, remote).await?;
+        Ok(parts.concat())
+    }
+
+    /// Like [`Gateway::read_rows`], but includes every change that this region acknowledged before the call. A shard
+    /// without a confirmed leader is read from any replica, so the call also works without a majority.
+    pub async fn confirmed_rows(
+        &self,
+        mut shards: BTreeSet<ShardId>,
+        query: &RowQuery,
+    ) -> Result<RowsByShard, ApiError> {
+        let (self_id, home) = (self.local_node().node, self.host().local_origin());
+        let mut by_leader: BTreeMap<NodeId, Vec<ShardId>> = BTreeMap::new();
+        for &shard in shards.iter().filter(|shard| shard.origin == home) {
+            match self.region().route(shard) {
+                Route::Local(_) => by_leader.entry(self_id).or_default().push(shard),
+                Route::Remote(node) => by_leader.entry(node).or_default().push(shard),
+                Route::NoLeader => {}
+            }
+        }
+        let reads = by_leader.into_iter().map(|(leader, led)| async move {
+            let read = tokio::time::timeout(LEADER_TIMEOUT, self.rows_at_leader(leader, led, query));
+            read.await.ok().flatten().unwrap_or_default()
+        });
+        let mut rows = join_all(reads).await.concat();
+        for (shard, _) in &rows {
+            shards.remove(shard);
+        }
+        rows.extend(self.read_rows(shards, query).await?);
+        Ok(rows)
+    }
+
+    /// Reads a leader's rows once it has applied all that it committed. Omits the shards that it is not confirmed to lead.
+    async fn rows_at_leader(
+        &self,
+        leader: NodeId,
+        mut shards: Vec<ShardId>,
+        query: &RowQuery,
+    ) -> Option<RowsByShard> {
+        // Only the confirmation is needed, not the extents of a stream.
+        let no_stream = StreamId(0);
+        if leader == self.local_node().node {
+            let (_, unconfirmed) = self.local_confirmed_extents(no_stream, &shards).await.ok()?;
+            shards.retain(|shard| !unconfirmed.contains(shard));
+            self.read_local_rows(shards, query.clone()).await.ok()
+        } else {
+            let response = self.peers().confirmed_extents(leader, no_stream, &shards).await.ok()?;
+            let unconfirmed = unserved_shards(&response.not_here);
+            shards.retain(|shard| !unconfirmed.contains(shard));
+            Some(self.read_remote_rows(leader, shards, query).await.ok()?.0)
+        }
+    }
+
+    /// Returns the rows in another node's replicas, and the shards that it does not serve.
+    async fn read_remote_rows(
+        &self,
+        node: NodeId,
+        shards: Vec<ShardId>,
+        query: &RowQuery,
+    ) -> Result<(RowsByShard, BTreeSet<ShardId>), PeerError> {
+        // Send one request per shard, because a message may only fit the rows of one.
+        let fetch = |shard| async move { self.peers().read_stored_rows(node, &[shard], query.to_request()).await };
+        let responses = try_join_all(shards.into_iter().map(fetch)).await?;
+        let parse = |rows: v1::KeptRows| {
+            let shard = ShardId::try_from(rows.shard.as_ref()?).ok()?;
+            let row = |row: v1::KeptRow| StateRow { key: row.key, value: row.value };
+            Some((shard, rows.rows.into_iter().map(row).collect()))
+        };
+        let missing = responses.iter().flat_map(|response| unserved_shards(&response.not_here)).collect();
+        let rows: RowsByShard = responses.into_iter().flat_map(|response| response.shards).filter_map(parse).collect();
+        Ok((rows, missing))
+    }
+
+    /// Reads rows from this node's replicas.
+    pub async fn read_local_rows(&self, shards: Vec<ShardId>, query: RowQuery) -> Result<RowsByShard, ApiError> {
+        let reader = self.host().reader();
+        run_blocking(move || {
+            let read_shard = |shard: ShardId| {
+                let RowQuery { prefix, after, limit } = &query;
+                Ok((shard, reader.kept_rows(shard, prefix, after.as_deref(), *limit)?))
+            };
+            shards.into_iter().map(read_shard).collect()
+        })
+        .await
+    }
+}
+
+pub fn rows_to_wire(rows: RowsByShard) -> Vec<v1::KeptRows> {
+    let row = |StateRow { key, value }: StateRow| v1::KeptRow { key, value };
+    let to_wire = |(shard, rows): (ShardId, Vec<StateRow>)| v1::KeptRows {
+        shard: Some(shard.into()),
+        rows: rows.into_iter().map(row).collect(),
+    };
+    rows.into_iter().map(to_wire).collect()
+}
+
+pub fn query_from_wire(request: &v1::ReadKeptRequest) -> RowQuery {
+    let after = Some(request.after.to_vec()).filter(|after| !after.is_empty());
+    RowQuery { prefix: request.prefix.to_vec(), after, limit: request.limit as usize }
+}

@@ -1,0 +1,147 @@
+//! Tests that no usage is billed twice and no amount is refunded twice.
+
+use std::collections::BTreeMap;
+
+use meridian_invoice::{check_sealable, reconcile, replay};
+use meridian_wire::v1;
+use meridian_wire::v1::billing_fact::Fact;
+use proptest::prelude::*;
+
+use crate::harness::{CENT_CARD, SEARCH, SHOP, US, TestCluster, cents, lines, month, organisation, tenants, day_start};
+
+/// A volume-priced card: 100 requests cost 5.00, and 101 cost 1.01.
+const VOLUME_CARD: &str = r#"
+currency = "USD"
+[[period]]
+from = 2026-01-01
+[[period.price]]
+meter = "requests"
+unit = "request"
+model = "volume"
+tiers = [{ up_to = 100, price = 0.05 }, { price = 0.01 }]
+"#;
+
+#[test]
+fn rest_of_billed_day_goes_to_original_organisation() {
+    let mut cluster = TestCluster::new(CENT_CARD);
+    cluster.advance_to("01-09").requests(SHOP, 100).seal(1, "01");
+    cluster.put_organisation(organisation(1, "acme", "list", &[SEARCH]));
+    cluster.put_organisation(organisation(2, "other", "list", &[SHOP]));
+    cluster.requests(SHOP, 20).advance_to("01-10").requests(SHOP, 3);
+    assert_eq!(tenants(&cluster.draft(1, "02")), ["shop 0.20"]);
+    assert_eq!(cluster.draft(2, "01").total, "0.03");
+}
+
+#[test]
+fn recreated_organisation_is_not_billed_again() {
+    let mut cluster = TestCluster::new(CENT_CARD);
+    cluster.advance_to("01-09").requests(SHOP, 100).seal(1, "01");
+    cluster.add_fact(Fact::OrganisationDeleted(1));
+    cluster.put_organisation(organisation(2, "acme", "list", &[SHOP]));
+    assert_eq!(cluster.requests(SHOP, 20).seal(2, "01").total, "0.00");
+    let mut response = v1::GetReconciliationResponse::default();
+    reconcile(&cluster.ledger, month("01"), &mut response);
+    let [difference] = &response.differences[..] else { panic!("{response:?}") };
+    assert!(
+        ["has 120", "have 100", "was deleted"].iter().all(|fragment| difference.message.contains(fragment)),
+        "{difference:?}"
+    );
+}
+
+#[test]
+fn adjustment_does_not_repeat_credit_note_refund() {
+    let mut cluster = TestCluster::new(VOLUME_CARD);
+    cluster.advance_to("01-09").requests(SHOP, 100).advance_to("02-01").seal(1, "01");
+    cluster.credit("INV-000001", 0, "4", "outage").unwrap();
+    let february = cluster.report(US, day_start("01-09"), 20, 1).advance_to("03-01").seal(1, "02");
+    assert_eq!(lines(&february), ["Adjustment for 2026-01: Requests -1.00"]);
+    assert_eq!(february.lines[0].steps.last().unwrap(), "2.99 of that was given back by credit notes");
+    assert_eq!(lines(&cluster.draft(1, "03")), [""; 0]);
+    // The total is 6.00 minus the credit note, as if all usage had been known from the start.
+    assert_eq!(cluster.report(US, day_start("01-09"), 20, 499).draft(1, "03").total, "2.00");
+}
+
+#[test]
+fn credit_note_does_not_repeat_adjustment_refund() {
+    let mut cluster = TestCluster::new(VOLUME_CARD);
+    cluster.advance_to("01-09").requests(SHOP, 100).advance_to("02-01").seal(1, "01");
+    assert_eq!(cluster.report(US, day_start("01-09"), 20, 1).advance_to("03-01").seal(1, "02").total, "-3.99");
+    for line in [0, 1] {
+        let error = cluster.credit("INV-000001", line, "1.02", "outage").unwrap_err();
+        assert!(error.message.contains("1.01 USD that can still be credited"), "{error}");
+    }
+    assert_eq!(cluster.credit("INV-000001", 0, "", "outage").unwrap().total, "-1.01");
+}
+
+/// Runs random steps, each a kind with two arguments. Returns the request count per month and tenant.
+fn run_steps(cluster: &mut TestCluster, steps: &[(u8, usize, u64)]) -> BTreeMap<(String, u32), i64> {
+    let days = ["01-29", "01-30", "01-31", "02-01", "02-02", "03-01", "03-02"];
+    let (mut day, mut next_id, mut used) = (0, 2, BTreeMap::new());
+    let mut organisations = vec![(1, vec![SHOP, SEARCH])];
+    cluster.advance_to(days[day]);
+    for &(kind, selector, value) in steps {
+        let (tenant, index) = ([SHOP, SEARCH][selector % 2], value as usize % (organisations.len() + 1));
+        match kind {
+            0..3 => {
+                let period = days[if kind == 0 { selector % (day + 1) } else { day }];
+                cluster.report(US, day_start(period), u64::from(tenant) * 10, value);
+                *used.entry((format!("2026-{}", &period[..2]), tenant)).or_default() += value as i64;
+            }
+            3 => {
+                day = (day + 1).min(days.len() - 1);
+                cluster.advance_to(days[day]);
+            }
+            4 => {
+                if index == organisations.len() {
+                    organisations.push((next_id, Vec::new()));
+                    next_id += 1;
+                }
+                organisations.iter_mut().for_each(|(_, members)| members.retain(|member| *member != tenant));
+                organisations[index].1.push(tenant);
+                for (id, members) in &organisations {
+                    cluster.put_organisation(organisation(*id, &format!("o{id}"), "list", members));
+                }
+            }
+            5 if index < organisations.len() => cluster.add_fact(Fact::OrganisationDeleted(organisations.remove(index).0)),
+            6 | 7 => {
+                for (id, _) in &organisations {
+                    for period in ["01", "02", "03"] {
+                        if month(period).start() <= cluster.now && check_sealable(&cluster.ledger, *id, month(period)).is_ok() {
+                            cluster.seal(*id, period);
+                        }
+                    }
+                }
+            }
+            // Many of these credit notes are rejected, which is fine.
+            _ => {
+                let (line, amount) = (value as u32 % 2, ["", "0.50", "2"][value as usize % 3]);
+                _ = cluster.credit(&format!("INV-{:06}", 1 + selector % 3), line, amount, &selector.to_string());
+            }
+        }
+    }
+    used
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(256))]
+
+    #[test]
+    fn never_overbills_or_overrefunds(
+        steps in prop::collection::vec((0..10u8, 0..12usize, 1..100u64), 0..40),
+    ) {
+        let mut cluster = TestCluster::new(VOLUME_CARD);
+        let mut unbilled = run_steps(&mut cluster, &steps);
+        let mut balances: BTreeMap<_, i64> = BTreeMap::new();
+        for document in cluster.ledger.facts().invoices() {
+            for line in &document.lines {
+                let period = line.first_day[..7].to_owned();
+                for share in &line.shares {
+                    *unbilled.entry((period.clone(), share.tenant_id)).or_default() -= share.counted.parse().unwrap_or(0);
+                }
+                *balances.entry((document.organisation_id, period)).or_default() += cents(&line.amount);
+            }
+            prop_assert!(unbilled.values().chain(balances.values()).all(|remainder| *remainder >= 0), "{unbilled:?} {balances:?}");
+            prop_assert_eq!(replay(&cluster.ledger_at_cut(document, &mut |_| {}), document).differences, [""; 0]);
+        }
+    }
+}

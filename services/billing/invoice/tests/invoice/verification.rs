@@ -1,0 +1,185 @@
+//! Tests verifying an invoice against its frames: replay, explanation and reconciliation.
+
+use meridian_invoice::{LineExplainer, reconcile, replay, seal};
+use meridian_wire::v1::billing_fact::Fact;
+use meridian_wire::{Message as _, v1};
+
+use crate::harness::{CENT_CARD, LAB, SHOP, US, TestCluster, busy_cluster, lines, month, organisation, day_start};
+
+fn replay_at_cut(cluster: &TestCluster, invoice: &v1::Invoice) -> v1::CheckInvoiceResponse {
+    replay(&cluster.ledger_at_cut(invoice, &mut |_| {}), invoice)
+}
+
+fn explain(
+    cluster: &TestCluster,
+    invoice: &v1::Invoice,
+    line: u32,
+    page_size: u32,
+    token: &str,
+) -> v1::ListLineFramesResponse {
+    let request = v1::ListLineFramesRequest { line, page_size, page_token: token.to_owned(), invoice: None };
+    let mut explanation = LineExplainer::new(&cluster.ledger, invoice, &request).unwrap();
+    let ledger = cluster.ledger_at_cut(invoice, &mut |event| explanation.on_ledger_entry(event));
+    explanation.finish(&ledger)
+}
+
+/// If this fails, invoices already sealed in production no longer replay. Never regenerate `invoice.hex`.
+#[test]
+fn invoice_matches_golden_bytes() {
+    let (cluster, invoice) = busy_cluster();
+    let hex: String = invoice.encode_to_vec().iter().map(|byte| format!("{byte:02x}")).collect();
+    assert_eq!(hex, include_str!("invoice.hex").replace('\n', ""), "{invoice:#?}");
+    assert_eq!(replay_at_cut(&cluster, &invoice).replayed_digest, invoice.digest);
+}
+
+#[test]
+fn golden_invoice_has_correct_amounts() {
+    // January had 3.33 + 0.4275 + 1 in us, 33 × 0.05 in eu, 1.5425 for ingress, and two packages. The 17 late requests
+    // cost 0.85, and start one of those packages before it had a price. So 9.50 of the 20 is spent, or 14.50 with
+    // February's minimum.
+    let expected = [
+        "Ingress 0.97",
+        "Requests 2.10",
+        "Monthly minimum 1.93",
+        "Commitment: winter 5.50",
+        "Adjustment for 2026-01: Requests in eu, 2026-01-01 to 2026-01-15 0.85",
+        "Adjustment for 2026-01: Requests, 2026-01-16 to 2026-01-31 -0.70",
+        "Adjustment for 2026-01: Credit: welcome 0.00",
+    ];
+    assert_eq!(lines(&busy_cluster().1), expected);
+}
+
+#[test]
+fn replay_is_unaffected_by_later_changes() {
+    let (mut cluster, invoice) = busy_cluster();
+    let notes = [(1, "0.5"), (0, "")]
+        .map(|(line, amount)| cluster.credit(&invoice.number, line, amount, "sorry").unwrap());
+    cluster.report(US, day_start("02-11"), 20, 500).put_card("list", CENT_CARD);
+    cluster.add_fact(Fact::OrganisationDeleted(1));
+    for sealed in notes.iter().chain([&invoice]) {
+        let result = replay_at_cut(&cluster, sealed);
+        assert_eq!((result.differences, &result.replayed_digest), (vec![], &sealed.digest));
+        assert!(result.frames > 30);
+    }
+}
+
+#[test]
+fn replay_reports_differing_line() {
+    let (cluster, mut invoice) = busy_cluster();
+    invoice.lines[1].amount = "2.11".to_owned();
+    let expected = "line 2: sealed as Requests, 61 counted, 2.11, but recomputed as Requests, 61 counted, 2.10";
+    assert_eq!(
+        replay_at_cut(&cluster, &invoice).differences,
+        ["the digest does not match the invoice's contents", expected]
+    );
+    assert_eq!(replay_at_cut(&cluster, &seal(invoice, cluster.now, false)).differences, [expected]);
+}
+
+#[test]
+fn each_line_is_the_sum_of_its_frames() {
+    let (cluster, february) = busy_cluster();
+    let january = cluster.ledger.facts().invoices()[0].as_ref().clone();
+    for invoice in [&january, &february] {
+        for line in &invoice.lines {
+            let response = explain(&cluster, invoice, line.number, 0, "");
+            let sum: i64 = response.frames.iter().map(|frame| frame.counted.parse::<i64>().unwrap()).sum();
+            assert_eq!(
+                (sum, response.counted),
+                (line.counted.parse().unwrap_or(0), sum.to_string()),
+                "{line:?}"
+            );
+            assert!(response.frames.iter().all(|frame| frame.origin.is_some()), "{:?}", response.frames);
+        }
+    }
+    let late = &explain(&cluster, &february, 5, 0, "").frames;
+    let summary = Vec::from_iter(
+        late.iter().map(|item| (&item.region[..], &item.tenant[..], &item.stream[..], item.window_ms)),
+    );
+    assert_eq!(summary, [("eu", "search", "b", day_start("01-06").0)]);
+
+    let first = explain(&cluster, &january, 2, 1, "");
+    let second = explain(&cluster, &january, 2, 1, &first.next_page_token);
+    assert_eq!((first.count, &first.counted[..], &second.next_page_token[..]), (2, "135", ""));
+    assert_eq!([&first.frames[0].counted, &second.frames[0].counted], ["95", "40"]);
+    assert!(LineExplainer::new(&cluster.ledger, &january, &v1::ListLineFramesRequest::default()).is_err());
+}
+
+#[test]
+fn explains_storage_of_month_sealed_early() {
+    let mut cluster =
+        TestCluster::new(&format!("{CENT_CARD}[[period.price]]\nmeter = \"storage\"\nunit = \"kB-month\"\nprice = 31"));
+    cluster.advance_to("01-02").store(SHOP, 1_000, 1_000).advance_to("01-12").now.0 += 600_000;
+    let january = cluster.store(SHOP, 1_000, 2_000).seal(1, "01");
+    let february = cluster.advance_to("02-01").draft(1, "02");
+    // January bills 10 days and 10 minutes of 1 kB at 1 per day. The adjustment bills 20 days minus 10 minutes of 2
+    // kB.
+    assert_eq!(
+        [&lines(&january)[1], &lines(&february)[0]],
+        ["Storage 10.01", "Adjustment for 2026-01: Storage 39.98"]
+    );
+    for (invoice, line) in [(&january, 2), (&february, 1)] {
+        let response = explain(&cluster, invoice, line, 0, "");
+        assert_eq!(response.counted, response.line.unwrap().counted);
+        assert!(response.frames.last().unwrap().source.contains("before its window was sealed") == (line == 1));
+    }
+    assert_eq!(replay_at_cut(&cluster, &january).differences, [""; 0]);
+}
+
+#[test]
+fn usage_without_frames_gets_explanatory_row() {
+    let mut cluster = TestCluster::new(CENT_CARD);
+    cluster.advance_to("01-09").requests(LAB, 100).seal(1, "01");
+    // The organisation acquires a day whose frames precede the cut.
+    cluster.put_organisation(organisation(1, "acme", "list", &[SHOP, LAB]));
+    let response = explain(&cluster, &cluster.draft(1, "02"), 1, 0, "");
+    assert!(response.counted == "100" && response.frames[0].source.contains("another organisation"), "{response:?}");
+}
+
+fn reconcile_january(cluster: &TestCluster) -> (Vec<String>, Vec<(bool, String)>) {
+    let mut response = v1::GetReconciliationResponse::default();
+    reconcile(&cluster.ledger, month("01"), &mut response);
+    let sums = response.sums.iter().map(|sum| format!("{} {} {}", sum.place, sum.left, sum.right));
+    (sums.collect(), response.differences.into_iter().map(|item| (item.alarm, item.message)).collect())
+}
+
+#[test]
+fn reconciles_once_late_usage_is_billed() {
+    let mut cluster = TestCluster::new(CENT_CARD);
+    cluster.advance_to("01-09").requests(SHOP, 100);
+    assert_eq!(reconcile_january(&cluster), (vec!["requests 100 100".to_owned()], vec![]));
+    cluster.advance_to("02-01").seal(1, "01");
+    let (sums, differences) = reconcile_january(cluster.report(US, day_start("01-31"), 20, 5));
+    assert_eq!(sums, ["requests 105 100"]);
+    assert!(matches!(&differences[..], [(false, message)] if message.contains("next invoice")), "{differences:?}");
+
+    let mut deleted = cluster.clone();
+    deleted.add_fact(Fact::OrganisationDeleted(1));
+    assert!(matches!(&reconcile_january(&deleted).1[..], [(false, message)] if message.contains("was deleted")));
+    let mut moved = cluster.clone();
+    moved.put_card("yen", &CENT_CARD.replace("USD", "JPY"));
+    moved.put_organisation(organisation(1, "acme", "yen", &[SHOP]));
+    assert!(moved.draft(1, "02").lines.is_empty());
+    assert!(matches!(&reconcile_january(&moved).1[..], [(true, message)] if message.contains("USD")));
+
+    cluster.advance_to("03-01").seal(1, "02");
+    assert_eq!(reconcile_january(&cluster), (vec!["requests 105 105".to_owned()], vec![]));
+}
+
+#[test]
+fn reports_unrated_and_unowned_usage() {
+    let mut cluster = TestCluster::new(&CENT_CARD.replace("01-01", "01-15"));
+    let (_, differences) = reconcile_january(cluster.advance_to("01-09").requests(LAB, 8).requests(SHOP, 1));
+    assert!(
+        matches!(&differences[..], [(true, unrated), (false, unowned)] if unrated.contains("no period") && unowned.contains("no organisation")),
+        "{differences:?}"
+    );
+}
+
+#[test]
+fn modified_invoice_raises_alarm() {
+    let mut cluster = TestCluster::new(CENT_CARD);
+    cluster.advance_to("01-09").requests(SHOP, 100).advance_to("02-01");
+    let sealed = seal(cluster.draft(1, "01"), cluster.now, false);
+    cluster.store_invoice(v1::Invoice { total: "0.10".to_owned(), ..sealed });
+    assert!(matches!(&reconcile_january(&cluster).1[..], [(true, message)] if message.contains("INV-000001")));
+}

@@ -1,0 +1,196 @@
+//! The usage ledger, built by applying the frames of `system/usage`. Each region's lanes are applied independently and
+//! by id, so the ledger is a function of its cut.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use meridian_rating::{Counted, Meter, Month};
+use meridian_types::{Offset, Origin, RegionId, StreamId, TenantId, Timestamp};
+use meridian_wire::v1::usage_frame::Frame;
+use meridian_wire::{Message as _, v1};
+
+use crate::events::{LedgerEvent, FramePosition, Watcher};
+use crate::facts::Facts;
+use crate::region::RegionLedger;
+
+/// A frame arrived on an incarnation's lane after a later incarnation's lane had started.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "usage frames from origin {origin} arrived after frames from origin {later}: replay the frames in \
+ ascending order of origin"
+)]
+pub struct OutOfOrderError {
+    /// The origin of the rejected frame.
+    pub origin: Origin,
+    /// The later origin that had already started.
+    pub later: Origin,
+}
+
+/// A tenant's usage of one meter in one region, for each day of a month.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DailyUsage {
+    pub region: RegionId,
+    pub meter: Meter,
+    /// Indexed by [`Day::index`](meridian_rating::Day::index).
+    pub days: [Counted; 31],
+}
+
+/// One row of the breakdown of a tenant's monthly usage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DetailedUsage<'a> {
+    pub region: RegionId,
+    /// `None` if the usage belongs to no stream, or the month is too old to have details.
+    pub stream: Option<StreamId>,
+    /// `None` if the usage is not attributed to a principal.
+    pub principal: Option<&'a str>,
+    pub meter: Meter,
+    /// Always greater than 0.
+    pub counted: Counted,
+}
+
+/// The aggregate of a prefix of `system/usage`. Includes the usage of open windows.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Ledger {
+    next_offsets: BTreeMap<Origin, Offset>,
+    facts: Facts,
+    pub(crate) regions: BTreeMap<RegionId, RegionLedger>,
+}
+
+impl Ledger {
+    /// Applies an event. An offset that was already applied is ignored, and an undecodable value is recorded as a
+    /// difference.
+    ///
+    /// # Errors
+    /// [`OutOfOrderError`], leaving the ledger unchanged.
+    pub fn apply(&mut self, origin: Origin, offset: Offset, value: &[u8]) -> Result<(), OutOfOrderError> {
+        self.apply_frame(FramePosition { origin, offset }, value, &mut Watcher(None))
+    }
+
+    /// Like [`Ledger::apply`], but reports the frame's effects to `watcher`.
+    ///
+    /// # Errors
+    /// [`OutOfOrderError`], in which case `watcher` is not called.
+    pub fn apply_watched(
+        &mut self,
+        origin: Origin,
+        offset: Offset,
+        value: &[u8],
+        watcher: &mut dyn FnMut(LedgerEvent),
+    ) -> Result<(), OutOfOrderError> {
+        self.apply_frame(FramePosition { origin, offset }, value, &mut Watcher(Some(watcher)))
+    }
+
+    fn apply_frame(&mut self, position: FramePosition, value: &[u8], watcher: &mut Watcher<'_>) -> Result<(), OutOfOrderError> {
+        let FramePosition { origin, offset } = position;
+        if offset < self.next_offset(origin) {
+            return Ok(());
+        }
+        let region = self.regions.entry(origin.region).or_default();
+        if origin.is_past(region.last_frame.origin) {
+            return Err(OutOfOrderError { origin, later: region.last_frame.origin });
+        }
+        self.next_offsets.insert(origin, Offset(offset.0.saturating_add(1)));
+        region.advance_to(position);
+        match v1::UsageFrame::decode(value).ok().and_then(|frame| frame.frame) {
+            Some(Frame::Facts(frame)) => {
+                let invoice_count = self.facts.invoices().len();
+                frame.facts.into_iter().for_each(|fact| self.facts.add(fact));
+                for invoice in &self.facts.invoices()[invoice_count..] {
+                    watcher.notify(|| LedgerEvent::Invoice(invoice.clone()));
+                }
+            }
+            Some(Frame::Counts(counts)) => region.apply_counts(counts, value.len(), watcher),
+            Some(Frame::Readings(readings)) => region.apply_readings(readings, value.len(), watcher),
+            Some(Frame::Lives(lives)) => region.apply_lifecycle(&lives, watcher),
+            Some(Frame::Seal(seal)) => region.apply_seal(&seal, watcher),
+            None => region.record_unreadable(),
+        }
+        Ok(())
+    }
+
+    /// Reports the storage and stream usage of open windows as [`LedgerEvent::Added`]. This usage accrues over time,
+    /// and no frame has added it yet.
+    pub fn report_accruing(&self, watcher: &mut dyn FnMut(LedgerEvent)) {
+        for region in self.regions.values() {
+            region.report_accruing(watcher);
+        }
+    }
+
+    /// Returns the end offset applied so far on each lane.
+    pub fn cut(&self) -> v1::UsageCut {
+        let lane = |(origin, end): (&Origin, &Offset)| v1::UsageCutLane {
+            origin: Some((*origin).into()),
+            end: end.0,
+        };
+        v1::UsageCut { lanes: self.next_offsets.iter().map(lane).collect() }
+    }
+
+    /// Returns the first offset of a lane that has not been applied.
+    pub fn next_offset(&self, origin: Origin) -> Offset {
+        self.next_offsets.get(&origin).copied().unwrap_or_default()
+    }
+
+    /// Returns the billing facts recorded by the catalog.
+    pub fn facts(&self) -> &Facts {
+        &self.facts
+    }
+
+    /// Returns the time through which the region's windows are sealed, or 0 if none is.
+    pub fn watermark(&self, region: RegionId) -> Timestamp {
+        self.regions.get(&region).map(RegionLedger::watermark).unwrap_or_default()
+    }
+
+    /// Returns the lowest watermark of all regions. Regions without nodes are included, because facts do not cover
+    /// nodes.
+    pub fn sealed_through(&self) -> Timestamp {
+        let regions = self.facts.regions().map(|(id, _)| id).chain(self.regions.keys().copied());
+        regions.map(|region| self.watermark(region)).min().unwrap_or_default()
+    }
+
+    /// Returns every tenant that has ever had usage.
+    pub fn tenants(&self) -> BTreeSet<TenantId> {
+        self.regions.values().flat_map(|region| region.accounts.tenants()).collect()
+    }
+
+    /// Returns a tenant's usage in `month` by region and meter, omitting rows that are 0 on every day.
+    pub fn daily_usage(&self, tenant: TenantId, month: Month) -> Vec<DailyUsage> {
+        let mut rows = Vec::new();
+        for (&region, region_ledger) in &self.regions {
+            let used = region_ledger.accounts.daily_usage(tenant, month, region_ledger.horizon()).into_iter().flatten();
+            let used =
+                Meter::ALL.into_iter().zip(used).filter(|(_, days)| days.iter().any(|counted| *counted > 0));
+            rows.extend(used.map(|(meter, days)| DailyUsage { region, meter, days }));
+        }
+        rows
+    }
+
+    /// Returns a tenant's usage in `month` by region, stream, principal and meter. The totals match `daily_usage`.
+    pub fn detailed_usage(&self, tenant: TenantId, month: Month) -> Vec<DetailedUsage<'_>> {
+        let mut rows = Vec::new();
+        for (&region, region_ledger) in &self.regions {
+            let mut row = |stream, principal, meter, counted| {
+                if counted > 0 {
+                    rows.push(DetailedUsage { region, stream, principal, meter, counted });
+                }
+            };
+            if region_ledger.streams.has_detail(month) {
+                region_ledger.streams.for_each_row(tenant, month, region_ledger.horizon(), &mut row);
+            } else {
+                let used = region_ledger.accounts.daily_usage(tenant, month, region_ledger.horizon()).into_iter().flatten();
+                for (meter, days) in Meter::ALL.into_iter().zip(used) {
+                    row(None, None, meter, days.iter().sum());
+                }
+            }
+        }
+        rows
+    }
+
+    /// Returns the bytes that `region` stores for a tenant, according to its latest readings.
+    pub fn stored_bytes(&self, tenant: TenantId, region: RegionId) -> u64 {
+        self.regions.get(&region).map_or(0, |region| region.accounts.stored_bytes(tenant))
+    }
+
+    /// Returns the bytes of a tenant's streams that all regions fetched in `month`.
+    pub fn transferred(&self, tenant: TenantId, month: Month) -> Counted {
+        self.regions.values().map(|region| region.accounts.transferred(tenant, month)).sum()
+    }
+}

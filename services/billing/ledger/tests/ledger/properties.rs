@@ -1,0 +1,113 @@
+//! Property tests that must hold for any frames, however malformed.
+
+use meridian_ledger::Ledger;
+use meridian_rating::Meter;
+use meridian_types::Timestamp;
+use meridian_wire::v1;
+use meridian_wire::v1::usage_frame::Frame;
+use proptest::collection::vec;
+use proptest::prelude::*;
+use proptest::sample::select;
+
+use crate::fixtures::*;
+
+fn any_number() -> impl Strategy<Value = u64> {
+    prop_oneof![6 => 0..5_u64, 3 => 0..1_000_u64, 1 => select(vec![u64::MAX, u64::MAX - 1, 1 << 63])]
+}
+
+fn any_time() -> impl Strategy<Value = u64> {
+    prop_oneof![
+        12 => MARCH..MARCH + 3 * HOUR,
+        4 => MARCH..MARCH + 40 * DAY,
+        1 => select(vec![0, 1, MARCH - 500 * DAY, MARCH + 390 * DAY, MARCH + 9_000 * DAY, u64::MAX]),
+    ]
+}
+
+fn any_frame() -> impl Strategy<Value = Vec<u8>> {
+    let row = (6..9_u32, 0..3_u64, 0..3_u32, [any_number(), any_number(), any_number()]).prop_map(
+        |(tenant, stream, principal, n)| v1::CountedRow {
+            tenant,
+            principal,
+            doubtful_bytes: n[2],
+            requests: n[2],
+            ..row(stream, n[0], n[1])
+        },
+    );
+    let counts = ([any_number(), any_number()], [any_time(), any_time(), any_time()], any::<bool>(), vec(row, 0..3)).prop_map(
+        |(n, at, last, rows)| {
+            let principals = vec!["ann".to_owned()];
+            Frame::Counts(v1::NodeCounts {
+                boot: n[0],
+                window_ms: at[0],
+                through_ms: at[1],
+                last,
+                principals,
+                ..report(n[1], at[2], &rows)
+            })
+        },
+    );
+    let lane =
+        (0..3_u64, 0..2_u32, any::<bool>(), vec(any_number(), 5)).prop_map(|(stream, partition, predates, n)| {
+            v1::LaneReading {
+                partition,
+                predates,
+                unfetched_from: n[3],
+                unfetched_to: n[4],
+                ..lane(stream, n[0], n[1], n[2])
+            }
+        });
+    let readings = (select(vec![US, EU]), any_number(), [any_time(), any_time()], vec(lane, 0..3)).prop_map(
+        |(origin, seq, at, lanes)| {
+            Frame::Readings(v1::ShardReadings { seq, through_ms: at[0], ..shard_readings(origin, at[1], &lanes) })
+        },
+    );
+    let lives = (0..3_u64, any_time(), any::<bool>()).prop_map(|(stream, at, deleted)| lifecycle_frame(stream, at, deleted));
+    let seals = (any_time(), any_time()).prop_map(|(through, present)| seal(through, present));
+    let facts = (any_number(), any_time()).prop_map(|(number, at)| {
+        Frame::Facts(v1::BillingFacts {
+            facts: vec![fact(number, at, organisation(number, "acme", &[7, 7]))],
+        })
+    });
+    let frames = prop_oneof![3 => counts, 4 => readings, 2 => lives, 3 => seals, 1 => facts];
+    prop_oneof![20 => frames.prop_map(encode_frame), 1 => vec(any::<u8>(), 0..20)]
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(300))]
+
+    #[test]
+    fn arbitrary_frames_preserve_invariants(frames in vec((select(vec![US, EU]), any_frame()), 0..40)) {
+        let (mut ledger, mut unwatched) = (TestLedger::default(), Ledger::default());
+        for (origin, value) in &frames {
+            ledger.write_value(*origin, value);
+            unwatched.apply(*origin, unwatched.next_offset(*origin), value).unwrap();
+        }
+        prop_assert_eq!(&ledger.inner, &unwatched);
+        ledger.check_invariants();
+        let request = v1::GetUsageRequest { by: vec!["organisation".into(), "principal".into()], ..Default::default() };
+        prop_assert!(ledger.inner.usage(&request, month(MARCH), &|_, _| true).is_ok());
+        let listed_alarms = ledger.differences().iter().filter(|difference| difference.alarm).count() as u64;
+        prop_assert!(listed_alarms <= ledger.inner.alarms(Timestamp(0)).values().sum());
+    }
+
+    /// Compares with a model that sums the level minute by minute, wherever the seals fall.
+    #[test]
+    fn storage_is_integral_of_stored_bytes(steps in vec((1..600_u64, 1..4_u64, 0..1_000_u64, 0..3_000_u64), 1..30)) {
+        let (mut ledger, mut minute, mut stored, mut expected) = (TestLedger::with_defaults(), 0, [0; 4], [0; 31]);
+        for (minutes, stream, bytes, late) in steps {
+            for past_minute in minute..minute + minutes {
+                expected[(past_minute / 1_440) as usize] += 60 * u128::from(stored.iter().sum::<u64>());
+            }
+            minute += minutes;
+            stored[stream as usize] = bytes;
+            let at = MARCH + minute * MINUTE;
+            ledger.write_at(US, at + late * MINUTE, [readings(US, at, &[lane(stream, 1, 1_000, bytes)])]);
+        }
+        for past_minute in minute..31 * 1_440 {
+            expected[(past_minute / 1_440) as usize] += 60 * u128::from(stored.iter().sum::<u64>());
+        }
+        ledger.write_at(US, APRIL, []);
+        prop_assert_eq!(ledger.daily_usage(US, Meter::Storage, MARCH), expected);
+        ledger.check_invariants();
+    }
+}

@@ -1,0 +1,144 @@
+//! Rate card RPCs. Cards are parsed and validated here, because the catalog treats them as opaque text.
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+
+use meridian_metadata::catalog::{BillingChange, CardRow, check_name};
+use meridian_rating::Card;
+use meridian_types::listed;
+use meridian_wire::{ApiError, Reason, v1};
+
+use super::proposals::{retry_error, retry_on_conflict};
+use super::requests::{invalid, paginate, parse_month};
+use super::visibility::BillingView;
+use crate::billing::visibility::billing_view;
+use crate::billing::state::Billing;
+
+const MAX_CARDS_PER_PAGE: u32 = 50;
+
+fn card_error(reason: Reason, name: &str, error: impl Display) -> ApiError {
+    ApiError::new(reason, format!("rate card {name}: {error}"))
+}
+
+/// Rejects a card that would change the prices of an already sealed month.
+fn check_sealed_months(existing: &CardRow, new: &Card) -> Result<(), ApiError> {
+    if existing.sealed_through.is_empty() {
+        return Ok(());
+    }
+    let name = &existing.card.name;
+    let old = Card::parse(&existing.card.text).map_err(|error| card_error(Reason::Internal, name, error))?;
+    let sealed_through = parse_month(&existing.sealed_through)?;
+    old.check_unchanged_through(new, sealed_through).map_err(|error| card_error(Reason::MonthSealed, name, error))
+}
+
+/// Rejects a price for an unknown region, because a misspelt name would leave the intended region free of charge.
+fn check_regions(name: &str, prices: &Card, regions: &[String]) -> Result<(), ApiError> {
+    let Some(unknown) = prices.regions().into_iter().find(|region| regions.iter().all(|candidate| candidate != region))
+    else {
+        return Ok(());
+    };
+    let error = format!(
+        "the card has a price for region {unknown}, which does not exist in this cluster; use one of {}",
+        listed(regions)
+    );
+    Err(card_error(Reason::BadRateCard, name, error))
+}
+
+impl Billing {
+    pub(super) async fn put_rate_card(
+        &self,
+        request: v1::PutRateCardRequest,
+    ) -> Result<v1::PutRateCardResponse, ApiError> {
+        let v1::PutRateCardRequest { name, text, dry_run } = request;
+        self.check_readable()?;
+        check_name("a rate card", &name)?;
+        let prices = Card::parse(&text).map_err(|error| card_error(Reason::BadRateCard, &name, error))?;
+        let regions: Vec<String> = self.catalog().state().regions().map(|row| row.name.to_string()).collect();
+        check_regions(&name, &prices, &regions)?;
+        let card = v1::RateCard { name, text, currency: prices.currency().to_string(), ..Default::default() };
+        retry_on_conflict(|| self.try_put_card(&card, &prices, dry_run)).await
+    }
+
+    async fn try_put_card(
+        &self,
+        card: &v1::RateCard,
+        prices: &Card,
+        dry_run: bool,
+    ) -> Result<v1::PutRateCardResponse, ApiError> {
+        let state = self.catalog().state();
+        let billing = state.billing();
+        let existing = billing.card(&card.name);
+        billing.check_card(card)?;
+        existing.map_or(Ok(()), |existing| check_sealed_months(existing, prices))?;
+        if dry_run {
+            let unchanged = existing.filter(|existing| existing.card.text == card.text);
+            let next_version = || v1::RateCard { version: billing.next_card_version(&card.name), ..card.clone() };
+            let rate_card = Some(unchanged.map_or_else(next_version, |existing| v1::RateCard::clone(&existing.card)));
+            return Ok(v1::PutRateCardResponse { rate_card, changed: unchanged.is_none() });
+        }
+        let change = BillingChange::PutRateCard(card.clone());
+        let changed = self.commit_billing_change(change, Some(billing.terms_version())).await?.changed;
+        let state = self.catalog().state();
+        let row = state.billing().card(&card.name);
+        let row = row
+            .ok_or_else(|| retry_error(&format!("rate card {} was deleted by a concurrent request", card.name)))?;
+        Ok(v1::PutRateCardResponse { rate_card: Some(v1::RateCard::clone(&row.card)), changed })
+    }
+
+    pub(super) async fn list_rate_cards(
+        &self,
+        request: v1::ListRateCardsRequest,
+    ) -> Result<v1::ListRateCardsResponse, ApiError> {
+        let v1::ListRateCardsRequest { page_size, page_token, name, version } = request;
+        if version > 0 && name.is_empty() {
+            return Err(invalid(
+                "invalid request: `version` requires `name`; specify the name of the rate card",
+            ));
+        }
+        let view = billing_view(self)?;
+        let billing = view.state.billing();
+        if version > 0 && billing.card(&name).is_none_or(|row| row.card.version != version) {
+            return self.past_card_version(view, name, version).await;
+        }
+        let visible_cards: BTreeSet<&str> =
+            view.organisations("", "").map(|row| &*row.organisation.rate_card).collect();
+        let rows = billing.cards_from(page_token.as_str().max(&name)).map(|row| &row.card);
+        let rows = rows.take_while(|card| name.is_empty() || card.name == name);
+        let rows = rows.filter(|card| view.is_unrestricted() || visible_cards.contains(card.name.as_str()));
+        let rows = rows.map(|card| v1::RateCard::clone(card));
+        let (rate_cards, next_page_token) = paginate(rows, (page_size, MAX_CARDS_PER_PAGE), |card| card.name.clone());
+        Ok(v1::ListRateCardsResponse { rate_cards, next_page_token })
+    }
+
+    /// Looks up an old card version, which only the ledger has. Owners see only the versions on their invoices, as
+    /// others may have been written for another customer.
+    async fn past_card_version(
+        &self,
+        view: BillingView,
+        name: String,
+        version: u64,
+    ) -> Result<v1::ListRateCardsResponse, ApiError> {
+        if view.state.billing().metering().is_none() {
+            return Ok(v1::ListRateCardsResponse::default());
+        }
+        let lookup = self.meter().with_fresh_ledger(move |ledger| {
+            let uses_card = |invoice: &v1::Invoice| {
+                view.owns(invoice.organisation_id)
+                    && invoice.rate_card == name
+                    && invoice.rate_card_version == version
+            };
+            let is_visible = view.is_unrestricted() || ledger.facts().invoices().iter().map(AsRef::as_ref).any(uses_card);
+            ledger.facts().card_version(&name, version).filter(|_| is_visible).map(|card| card.row.clone())
+        });
+        Ok(v1::ListRateCardsResponse { rate_cards: lookup.await?.into_iter().collect(), ..Default::default() })
+    }
+
+    pub(super) async fn delete_rate_card(
+        &self,
+        request: v1::DeleteRateCardRequest,
+    ) -> Result<v1::DeleteRateCardResponse, ApiError> {
+        Ok(v1::DeleteRateCardResponse {
+            deleted: self.commit_billing_delete(BillingChange::DeleteRateCard(request.name)).await?,
+        })
+    }
+}

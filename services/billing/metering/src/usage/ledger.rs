@@ -1,0 +1,181 @@
+//! The node's usage ledger, loaded on first use, kept up to date by one task and shared with callers.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use meridian_ledger::Ledger;
+use meridian_metadata::catalog::RegionRow;
+use meridian_types::{Lane, Offset, RegionId};
+use meridian_wire::{ApiError, Reason};
+use tokio::sync::RwLock;
+use tokio::time::Instant;
+
+use crate::usage::ledger_state::LedgerSync;
+use crate::usage::replay::out_of_order_error;
+use crate::usage::meter::UsageMeter;
+use crate::usage::writing::{RETRY_INTERVAL, MeteringContext, not_metered};
+use meridian_reads::local_replicas::run_blocking;
+
+/// How long a caller waits for the ledger. Long enough to outlast an election.
+const READ_TIMEOUT: Duration = Duration::from_secs(8);
+/// How often the ledger is refreshed while a caller is waiting.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How often the ledger is refreshed without callers, so that the next caller has little to wait for.
+const BACKGROUND_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+
+impl UsageMeter {
+    /// Runs `f` on a blocking thread once the ledger has all usage stored in this region and all billing facts in this
+    /// node's catalog.
+    ///
+    /// # Errors
+    /// NOT_METERED if metering is off. NOT_READY if the ledger does not catch up within `READ_TIMEOUT`. DAMAGED if the
+    /// usage stream is damaged.
+    pub(crate) async fn with_fresh_ledger<T: Send + 'static>(
+        &self,
+        f: impl FnOnce(&Ledger) -> T + Send + 'static,
+    ) -> Result<T, ApiError> {
+        self.check_readable()?;
+        let state = self.catalog().state();
+        state.billing().metering().ok_or_else(not_metered)?;
+        let (facts, deadline) = (state.billing().last_fact(), Instant::now() + READ_TIMEOUT);
+        let mut reason = "this node is still reading the usage stream".to_owned();
+        while let Ok(pass) = tokio::time::timeout_at(deadline, self.refresh_ledger()).await {
+            reason = match pass.read_errors.into_values().next() {
+                Some(error) if error.reason == Reason::Damaged => return Err(error),
+                Some(error) => format!("cannot read the usage stream to its end ({})", error.message),
+                None if pass.last_fact >= facts => return self.with_ledger(f).await,
+                None => format!(
+                    "region {} has written only {} of the {facts} billing changes to its usage stream. \
+                     Check that a majority of the region's nodes is running and has free disk space",
+                    self.local_node().region,
+                    pass.last_fact
+                ),
+            };
+            if self.is_draining() {
+                return Err(self.not_ready());
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Err(ApiError::new(Reason::NotReady, format!("{reason}; try again")).retry_after(RETRY_INTERVAL))
+    }
+
+    /// Runs `f` on the ledger without refreshing it.
+    ///
+    /// # Errors
+    /// Fails if the node is stopping.
+    pub(super) async fn with_ledger<T: Send + 'static>(
+        &self,
+        f: impl FnOnce(&Ledger) -> T + Send + 'static,
+    ) -> Result<T, ApiError> {
+        let ledger = self.ledger_state().ledger.clone().read_owned().await;
+        run_blocking(move || Ok(f(&ledger))).await
+    }
+
+    /// Waits for a pass over the usage stream that starts after this call. Concurrent callers share one pass.
+    pub(super) async fn refresh_ledger(&self) -> LedgerSync {
+        let mut request_id = 0;
+        self.ledger_state().sync_requests.send_modify(|count| {
+            *count += 1;
+            request_id = *count;
+        });
+        let mut pass_rx = self.ledger_state().last_sync.subscribe();
+        // This cannot fail, because `self` owns the sender.
+        let pass = pass_rx.wait_for(|pass| pass.request_count >= request_id).await;
+        pass.map(|pass| pass.clone()).unwrap_or_default()
+    }
+
+    /// Reads the usage stream into the ledger, starting at the first request. Never returns.
+    pub(super) async fn run_ledger_reader(&self, metered: &MeteringContext) {
+        let usage_state = self.ledger_state();
+        let mut request_rx = usage_state.sync_requests.subscribe();
+        let _ = request_rx.wait_for(|request_id| *request_id > 0).await;
+        loop {
+            let request_id = *request_rx.borrow_and_update();
+            let errors = match self.read_regions(metered, &usage_state.ledger).await {
+                Some(errors) => errors,
+                None => self.rebuild_ledger(metered).await,
+            };
+            let ledger = usage_state.ledger.read().await;
+            let (last_fact, watermark) = (ledger.facts().applied_through(), ledger.watermark(self.host().local_origin().region));
+            drop(ledger);
+            usage_state.last_sync.send_replace(LedgerSync { request_count: request_id, last_fact, watermark, read_errors: errors });
+            let _ = tokio::time::timeout(BACKGROUND_REFRESH_INTERVAL, request_rx.changed()).await;
+        }
+    }
+
+    /// Rebuilds the ledger after late frames from a past incarnation. The new ledger is built separately, so that
+    /// callers never see a partial one.
+    async fn rebuild_ledger(&self, metered: &MeteringContext) -> BTreeMap<RegionId, ApiError> {
+        tracing::info!("received usage that predates a region's restore; rebuilding the ledger");
+        let rebuilt = Arc::default();
+        let Some(errors) = self.read_regions(metered, &rebuilt).await else {
+            return [(self.host().local_origin().region, out_of_order_error())].into();
+        };
+        if errors.is_empty() {
+            let mut guard = rebuilt.write_owned().await;
+            std::mem::swap(&mut *self.ledger_state().ledger.write().await, &mut *guard);
+            // Freeing the old ledger is slow.
+            tokio::task::spawn_blocking(move || drop(guard));
+        }
+        // After a failure the next pass rebuilds again. Until then the old ledger is stale, so report the error for
+        // every region.
+        let first_error = errors.values().next().cloned();
+        let regions: Vec<RegionId> = self.catalog().state().regions().map(|region| region.id).collect();
+        regions.into_iter().filter_map(|region| Some((region, first_error.clone()?))).collect()
+    }
+
+    /// Reads all lanes to their ends and returns the errors by region. Returns `None` if the ledger must be rebuilt.
+    async fn read_regions(
+        &self,
+        metered: &MeteringContext,
+        ledger: &Arc<RwLock<Ledger>>,
+    ) -> Option<BTreeMap<RegionId, ApiError>> {
+        let regions: Vec<_> = self.catalog().state().regions().cloned().collect();
+        let mut errors = BTreeMap::new();
+        for region in regions {
+            match self.read_region(metered, &region, ledger).await {
+                Ok(true) => {}
+                Ok(false) => return None,
+                Err(error) => _ = errors.insert(region.id, error),
+            }
+        }
+        Some(errors)
+    }
+
+    /// Reads the lanes of a region's incarnations in order. Returns `false` if the ledger must be rebuilt.
+    async fn read_region(
+        &self,
+        metered: &MeteringContext,
+        region: &RegionRow,
+        ledger: &Arc<RwLock<Ledger>>,
+    ) -> Result<bool, ApiError> {
+        for lane in region.origins().map(|origin| metered.lane(origin)) {
+            self.check_reachable(lane)?;
+            let (mut next, mut until) = (ledger.read().await.next_offset(lane.origin), Offset(u64::MAX));
+            while let Some(chunk) = self.read_usage_chunk(lane, next, until).await? {
+                // Frames written during this pass are left for the next one.
+                (next, until) = (chunk.next, until.min(chunk.end));
+                let mut ledger = ledger.clone().write_owned().await;
+                let fold =
+                    move || Ok(chunk.apply_all(|origin, offset, value| ledger.apply(origin, offset, value).is_ok()));
+                if !run_blocking(fold).await?? {
+                    return Ok(false);
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    /// Fails immediately if the lane has no reachable replica, so that the other lanes and the usage writer are not
+    /// blocked.
+    fn check_reachable(&self, lane: Lane) -> Result<(), ApiError> {
+        let Some(shard) = self.reads().shard_of(lane) else { return Ok(()) };
+        let replicas = self.region().holders(shard);
+        if replicas.is_local || !replicas.others.is_empty() {
+            Ok(())
+        } else {
+            Err(self.reads().shard_unreachable(shard))
+        }
+    }
+}

@@ -1,0 +1,135 @@
+//! Reads lanes of the usage stream into a ledger in chunks, from any node of the region that has them.
+
+use meridian_batch::{Limits, decode};
+use meridian_ledger::{LedgerEvent, Ledger};
+use meridian_types::{Lane, Offset, Origin};
+use meridian_wire::{ApiError, Reason, v1};
+
+use crate::usage::meter::UsageMeter;
+use crate::usage::writing::{RETRY_INTERVAL, MeteringContext, not_metered};
+use meridian_reads::routed_read::read_in_region;
+use meridian_reads::lane_read::{LaneBatch, damaged};
+use meridian_reads::local_replicas::run_blocking;
+
+/// Bytes read from a lane at a time.
+const CHUNK_BYTES: usize = 1 << 20;
+
+/// Consecutive batches of a lane, and the range of their offsets to apply.
+pub(super) struct LaneChunk {
+    lane: Lane,
+    batches: Vec<LaneBatch>,
+    from: Offset,
+    /// The offset after the last one to apply.
+    pub next: Offset,
+    /// The lane's end offset at the time of the read.
+    pub end: Offset,
+}
+
+impl LaneChunk {
+    /// Passes each value to `apply` until it returns `false`. Returns whether all values were accepted. May be slow.
+    ///
+    /// # Errors
+    /// DAMAGED if a batch cannot be decoded.
+    pub fn apply_all(self, mut apply: impl FnMut(Origin, Offset, &[u8]) -> bool) -> Result<bool, ApiError> {
+        for LaneBatch { base, batch, .. } in self.batches {
+            let records = decode(batch, &Limits::STORED).map_err(|error| damaged(self.lane, base, &error))?;
+            for (offset, record) in (base.0..).map(Offset).zip(records) {
+                let value = record.event.value.unwrap_or_default();
+                if (self.from..self.next).contains(&offset) && !apply(self.lane.origin, offset, &value) {
+                    return Ok(false);
+                }
+            }
+        }
+        Ok(true)
+    }
+}
+
+impl UsageMeter {
+    /// Reads the next chunk of a lane before `until`. Returns `None` if the region has no more.
+    ///
+    /// # Errors
+    /// SHARD_UNREACHABLE, NOT_READY, or DAMAGED if frames are unreadable or missing.
+    pub(super) async fn read_usage_chunk(
+        &self,
+        lane: Lane,
+        from: Offset,
+        until: Offset,
+    ) -> Result<Option<LaneChunk>, ApiError> {
+        if from >= until {
+            return Ok(None);
+        }
+        let (batches, end) = read_in_region(self.reads(), lane, from, CHUNK_BYTES).await?;
+        let mut next = from;
+        for batch in &batches {
+            if batch.base > next {
+                let message = format!(
+                    "cannot compute invoices: this region is missing usage frames {next} to {} from \
+                     origin {}; send the request to another region",
+                    batch.base.0 - 1,
+                    self.catalog().state().origin_name(lane.origin)
+                );
+                return Err(ApiError::new(Reason::Damaged, message));
+            }
+            next = batch.next();
+        }
+        Ok((next > from).then(|| LaneChunk { lane, batches, from, next: next.min(until), end }))
+    }
+
+    /// Rebuilds the ledger from the first frame up to `cut`. `observe` is called with each entry that a frame adds.
+    ///
+    /// # Errors
+    /// NOT_READY if this region does not have the whole cut yet. Also NOT_METERED, SHARD_UNREACHABLE and DAMAGED.
+    pub(crate) async fn replay_ledger<W: Send + 'static>(
+        &self,
+        cut: v1::UsageCut,
+        observer: W,
+        observe: fn(&mut W, LedgerEvent),
+    ) -> Result<(Ledger, W), ApiError> {
+        self.check_readable()?;
+        let metered = MeteringContext::from_catalog(&self.catalog().state()).ok_or_else(not_metered)?;
+        let mut ends = Vec::new();
+        for lane in &cut.lanes {
+            ends.push((meridian_wire::parse_origin(lane.origin.as_ref())?, Offset(lane.end)));
+        }
+        // A region's incarnations must be applied in order.
+        ends.sort_unstable();
+        // The lock moves with the ledger, so that it stays held by the blocking thread if the caller is cancelled.
+        let lock = self.ledger_state().rebuild_lock.clone().lock_owned().await;
+        let mut replay_state = (Ledger::default(), observer, lock);
+        for (origin, end) in ends {
+            let mut next = Offset::ZERO;
+            while let Some(chunk) = self.read_usage_chunk(metered.lane(origin), next, end).await? {
+                next = chunk.next;
+                let fold = move || {
+                    let (ledger, observer, _) = &mut replay_state;
+                    let applied = chunk.apply_all(|origin, offset, value| {
+                        ledger
+                            .apply_watched(origin, offset, value, &mut |entry| observe(observer, entry))
+                            .is_ok()
+                    });
+                    Ok(applied.map(|is_in_order| is_in_order.then_some(replay_state)))
+                };
+                replay_state = run_blocking(fold).await??.ok_or_else(out_of_order_error)?;
+            }
+            if next < end {
+                return Err(self.incomplete_cut_error(origin, next, end));
+            }
+        }
+        Ok((replay_state.0, replay_state.1))
+    }
+
+    fn incomplete_cut_error(&self, origin: Origin, available: Offset, required: Offset) -> ApiError {
+        let message = format!(
+            "cannot compute the invoice yet: it needs {required} usage frames from origin {}, but region \
+             {} has only {available}. Try again, or send the request to the region that sealed the invoice",
+            self.catalog().state().origin_name(origin),
+            self.local_node().region
+        );
+        ApiError::new(Reason::NotReady, message).retry_after(RETRY_INTERVAL)
+    }
+}
+
+/// Builds the error for a frame that a freshly built ledger rejects.
+pub(super) fn out_of_order_error() -> ApiError {
+    ApiError::new(Reason::Internal, "the ledger rejected usage frames that were in the correct order")
+}

@@ -1,0 +1,44 @@
+//! Reads the facts of all lanes ahead of the usage, because one region's usage may belong to a tenant that only another
+//! region's lane names.
+
+use std::collections::BTreeMap;
+
+use meridian_ledger::{Ledger, Facts};
+use meridian_types::{Offset, Origin};
+use meridian_wire::v1::usage_frame::Frame;
+use meridian_wire::{Message as _, v1};
+
+use crate::error::SinkError;
+use crate::ledger::out_of_order;
+use crate::source::{StreamExtent, Source, read_chunk};
+
+#[derive(Default)]
+pub(crate) struct FactsReader {
+    /// Receives only fact frames, as if they came from one lane. Facts are ordered by their own numbers.
+    ledger: Ledger,
+    next_offsets: BTreeMap<Origin, Offset>,
+}
+
+impl FactsReader {
+    pub fn facts(&self) -> &Facts {
+        self.ledger.facts()
+    }
+
+    pub async fn catch_up(&mut self, source: &impl Source, extent: &StreamExtent) -> Result<(), SinkError> {
+        let merged_origin = Origin::default();
+        for (&origin, &end) in &extent.ends {
+            let next = self.next_offsets.entry(origin).or_default();
+            while *next < end {
+                for (offset, value) in read_chunk(source, extent, origin, *next, end).await? {
+                    if let Ok(v1::UsageFrame { frame: Some(Frame::Facts(_)) }) =
+                        v1::UsageFrame::decode(&*value)
+                    {
+                        self.ledger.apply(merged_origin, self.ledger.next_offset(merged_origin), &value).map_err(out_of_order)?;
+                    }
+                    *next = offset.plus(1);
+                }
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,73 @@
+//! Explains why `--until-caught-up` timed out without events: either a quota was reached, or the region has no
+//! majority.
+
+use std::time::Duration;
+
+use meridian_sdk::{Client, SdkError, v1};
+use meridian_terminal::exit::{Exit, Failure};
+use meridian_terminal::{human, suggest};
+
+/// The quota limits that throttle readers.
+const READER_LIMITS: [&str; 3] = ["egress_bytes_per_second", "requests_per_second", "connections"];
+
+/// Builds the timeout error from the quotas of the reader's tenant and principal, if it has permission to see them.
+pub(super) async fn diagnose(client: &Client, waited: Duration) -> Failure {
+    let quotas = async {
+        let (admin, tenant) = (client.admin(), client.tenant().await?.to_string());
+        let mut statuses = admin.list_quotas(v1::ListQuotasRequest { tenant, ..Default::default() }).await?.quotas;
+        let principal = admin.who_am_i().await?.principal;
+        if !principal.is_empty() {
+            statuses.extend(
+                admin.list_quotas(v1::ListQuotasRequest { principal, ..Default::default() }).await?.quotas,
+            );
+        }
+        Ok::<_, SdkError>(statuses)
+    };
+    let quotas = tokio::time::timeout(suggest::LOOKUP_TIMEOUT, Box::pin(quotas)).await;
+    timeout_failure(&quotas.ok().and_then(Result::ok).unwrap_or_default(), waited)
+}
+
+fn timeout_failure(quotas: &[v1::QuotaStanding], waited: Duration) -> Failure {
+    let reached = quotas.iter().find_map(|status| {
+        let limit = status.reached.iter().find(|limit| READER_LIMITS.contains(&limit.as_str()))?;
+        let v1::Quota { tenant, principal, .. } = status.quota.as_ref()?;
+        let subject = if tenant.is_empty() { principal.clone() } else { format!("tenant:{tenant}") };
+        Some(human::escape(&format!("{subject} has reached its quota ({limit})")))
+    });
+    let (exit, reason) = match reached {
+        Some(reached) => {
+            (Exit::Rejected, format!("because {reached}. Check `meridian quota list`, or increase --timeout"))
+        }
+        // A node in a region without a majority serves its stored events, but cannot confirm that there are no more.
+        None => (
+            Exit::Unreachable,
+            "and the stream may have more events. Check `meridian node list` for nodes that are down, \
+             and `meridian quota list` for an egress quota"
+                .to_owned(),
+        ),
+    };
+    let message = format!(
+        "timed out after {} without an event, {reason}. Use --print-cursor to get a position to resume from",
+        human::time(waited)
+    );
+    Failure { exit, message }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn blames_only_limits_that_throttle_readers() {
+        let failure_for = |limit: &str| {
+            let quota = Some(v1::Quota { tenant: "shop".into(), ..Default::default() });
+            timeout_failure(
+                &[v1::QuotaStanding { quota, used: None, reached: vec![limit.into()] }],
+                Duration::from_secs(5),
+            )
+        };
+        let throttled = failure_for("egress_bytes_per_second");
+        assert!(throttled.message.contains("tenant:shop has reached its quota (egress_"), "{throttled:?}");
+        assert_eq!([throttled.exit, failure_for("streams").exit], [Exit::Rejected, Exit::Unreachable]);
+    }
+}

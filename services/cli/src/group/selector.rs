@@ -1,0 +1,132 @@
+//! Arguments that select a consumer group or work queue, and the node to connect to.
+
+use std::fmt;
+use std::time::Duration;
+
+use clap::Args;
+use meridian_connect::target::Target;
+use meridian_sdk::{Admin, Client, v1};
+use meridian_terminal::exit::{Exit, Failure};
+use meridian_terminal::{human, suggest};
+
+/// Options that select the node to connect to and the request timeout.
+#[derive(Debug, Args)]
+pub struct ConnectionArgs {
+    /// Fail if no node responds within this time.
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_time)]
+    pub timeout: Duration,
+    #[command(flatten)]
+    pub target: Target,
+}
+
+/// Arguments that identify a group or queue. The help text is for groups; `meridian queue` replaces it with its own.
+#[derive(Debug, Args)]
+pub struct GroupSelector {
+    /// Name of the stream that the group reads.
+    pub stream: String,
+    /// Name of the group.
+    pub group: String,
+    #[command(flatten)]
+    pub asked: ConnectionArgs,
+}
+
+/// The kind of group that a command expects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GroupKind {
+    /// A consumer group. Read-only commands also accept a work queue.
+    Group,
+    /// Only a work queue.
+    Queue,
+}
+
+impl fmt::Display for GroupKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Group => "group",
+            Self::Queue => "queue",
+        })
+    }
+}
+
+impl GroupSelector {
+    /// Returns a client for exactly one region, since each region has its own groups, queues and lag.
+    pub fn client(&self) -> Result<Client, Failure> {
+        self.asked.target.region(self.asked.timeout)
+    }
+
+    /// Returns an admin client for the selected region.
+    pub fn admin(&self) -> Result<Admin, Failure> {
+        Ok(self.client()?.admin())
+    }
+
+    /// Fetches the group or queue without checking its kind.
+    pub async fn fetch(&self, admin: &Admin) -> Result<v1::Group, Failure> {
+        let Self { stream, group, .. } = self;
+        suggest::for_group(admin, stream, group, admin.get_group(stream, group).await).await
+    }
+
+    /// Turns deletion protection on or off and prints the new state. `None` leaves it unchanged.
+    pub async fn set_protection(
+        &self,
+        admin: &Admin,
+        kind: GroupKind,
+        enabled: Option<bool>,
+    ) -> Result<(), Failure> {
+        let Some(enabled) = enabled else { return Ok(()) };
+        let Self { stream, group, .. } = self;
+        let result = admin.set_group_deletion_protection(stream, group, enabled).await;
+        suggest::for_group(admin, stream, group, result).await?;
+        let state = if enabled { "on" } else { "off" };
+        eprintln!("deletion protection of {kind} {group} of stream {stream} is {state}");
+        Ok(())
+    }
+
+    /// Turns deletion protection on for `create`. If that fails, deletes what the command created, so that nobody relies on an
+    /// unprotected group or queue.
+    pub async fn protect_or_undo(&self, admin: &Admin, kind: GroupKind, created: bool) -> Result<(), Failure> {
+        let result = self.set_protection(admin, kind, Some(true)).await;
+        if result.is_err() && created {
+            // The first failure is the error to report.
+            let _ = admin.delete_group(&self.stream, &self.group).await;
+        }
+        result
+    }
+
+    /// Fails if `existing` is not of the expected kind. The error suggests `subcommand` for the actual kind.
+    pub fn check_kind(&self, kind: GroupKind, existing: &v1::Group, subcommand: &str) -> Result<(), Failure> {
+        let (actual, description) = match existing.queue {
+            Some(_) => (GroupKind::Queue, "work queue"),
+            None => (GroupKind::Group, "consumer group"),
+        };
+        if actual == kind {
+            return Ok(());
+        }
+        let Self { stream, group, .. } = self;
+        let message = format!(
+            "{group} is a {description} of stream {stream}, not a {kind}; use `meridian {actual} {subcommand}`"
+        );
+        Err(Failure { exit: Exit::Rejected, message })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rejects_wrong_group_kind() {
+        let asked = ConnectionArgs { timeout: Duration::ZERO, target: Target::default() };
+        let selector = GroupSelector { stream: "orders".into(), group: "billing".into(), asked };
+        let group = v1::Group::default();
+        let queue = v1::Group { queue: Some(v1::QueueSettings::default()), ..v1::Group::default() };
+        for (kind, matching, other, description, suggestion) in [
+            (GroupKind::Group, &group, &queue, "billing is a work queue", "`meridian queue delete`"),
+            (GroupKind::Queue, &queue, &group, "billing is a consumer group", "`meridian group delete`"),
+        ] {
+            assert!(selector.check_kind(kind, matching, "delete").is_ok(), "{kind}");
+            let Failure { exit, message } = selector.check_kind(kind, other, "delete").unwrap_err();
+            assert_eq!(exit, Exit::Rejected);
+            assert!(message.contains(description) && message.contains(suggestion), "{message}");
+        }
+    }
+}

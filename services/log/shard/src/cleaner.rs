@@ -1,0 +1,361 @@
+//! Enforces retention and reclaims disk space: trims lanes, compacts volume files and releases them.
+//!
+//! The work is throttled so that it does not affect publishes, unless the disk is full. The cleaner never trusts a
+//! clock that has just jumped, and never touches a file before the index is durable.
+
+use std::collections::{BTreeMap, HashMap};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use meridian_storage::index::{DeadBytes, Index, IndexError};
+use meridian_storage::compaction::{CompactionError, Compaction};
+use meridian_storage::{Entry, FrameLocation, WriterHandle, lower_priority};
+use meridian_types::{Clock, Seq, ShardId, Timestamp};
+
+use crate::lane_starts::{OldestEventCache, drop_before};
+use crate::retention_clock::{RetentionClock, add_duration};
+use crate::disk_pressure::{EarlyDrop, DiskPressure, DiskFullPolicy};
+use crate::compaction_throttle::CompactionThrottle;
+use crate::{RetentionLookup, ReadError, Reader};
+
+/// A file is compacted once 1/N of its frame bytes are dead.
+const DEAD_FRACTION_DIVISOR: u64 = 5;
+/// Number of passes to wait before compacting a file that has just started to expire, unless space is low. The rest
+/// usually expires too, and then need not be rewritten.
+const COMPACTION_DELAY_PASSES: u32 = 3;
+/// Bytes rewritten in one write. A publish may have to wait for that write.
+const COMPACTION_STEP_BYTES: usize = 128 * 1024;
+/// Scanning all lanes uses at most 1/N of a core, unless space is low.
+const SCAN_CPU_DIVISOR: u32 = 200;
+/// The delay between scans is at most this multiple of the configured interval.
+const MAX_INTERVAL_FACTOR: u32 = 6;
+/// Initial and maximum backoff for a file that cannot be compacted now. The backoff doubles after each attempt.
+const RETRY_BACKOFF_BOUNDS: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(3600));
+/// Minimum number of files to reclaim before the reserve is used. On a full disk, two files are created from the
+/// reserve before any is removed, so reclaiming fewer would shrink it.
+const MIN_FILES_FOR_RESERVE: usize = 3;
+/// Default time after which dead data is removed from the disk.
+const DEFAULT_MAX_DEAD_AGE: Duration = Duration::from_secs(24 * 3600);
+
+/// Timing of retention scans and file compaction.
+#[derive(Clone, Copy, Debug)]
+pub struct CleanerConfig {
+    /// Interval between scans of all lanes.
+    pub interval: Duration,
+    /// Dead data is removed from the disk after this time, however small it is.
+    pub max_dead_age: Duration,
+    /// How long a released file stays readable before it is removed.
+    pub grace: Duration,
+}
+
+impl Default for CleanerConfig {
+    fn default() -> Self {
+        Self { interval: Duration::from_secs(10), max_dead_age: DEFAULT_MAX_DEAD_AGE, grace: Duration::from_secs(10) }
+    }
+}
+
+/// The outcome of a cleaner pass.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CleanupReport {
+    /// Number of events deleted.
+    pub events: u64,
+    /// Size of the deleted events.
+    pub bytes: u64,
+    /// The deleted events that were still within their retention, and were dropped to free disk space.
+    pub early_drops: Vec<EarlyDrop>,
+    pub compacted_files: u64,
+}
+
+/// Trims lanes and compacts the volume's files.
+pub(crate) struct Cleaner {
+    pub config: CleanerConfig,
+    pub reader: Reader,
+    pub writer: WriterHandle,
+    pub retention_of: RetentionLookup,
+    oldest: OldestEventCache,
+    pressure: DiskPressure,
+    /// Files that are compacted but not yet released, each with the last round seen in it.
+    pub compacted: BTreeMap<u64, u64>,
+    /// Files to compact in this pass.
+    due_files: Vec<u64>,
+    /// Files that could not be compacted, each with its next retry time and current backoff.
+    retry_schedule: HashMap<u64, (Instant, Duration)>,
+    retention_clock: RetentionClock,
+    throttle: CompactionThrottle,
+    now: Timestamp,
+    /// Whether there may be too little space for the pending writes.
+    is_space_low: bool,
+    /// Whether compaction ran out of space in this pass.
+    is_out_of_space: bool,
+}
+
+impl Cleaner {
+    pub fn new(
+        config: CleanerConfig,
+        reader: Reader,
+        writer: WriterHandle,
+        retention_of: RetentionLookup,
+        when_full: DiskFullPolicy,
+    ) -> Self {
+        reader.holds().init(applied_marks(reader.index()).unwrap_or_default());
+        let pressure = DiskPressure::new(reader.clone(), writer.clone(), retention_of.clone(), when_full);
+        let (oldest, compacted, due_files, retry_schedule) = Default::default();
+        let (retention_clock, throttle) = Default::default();
+        let (now, is_space_low, is_out_of_space) = (Timestamp(0), false, false);
+        Self {
+            config,
+            reader,
+            writer,
+            retention_of,
+            oldest,
+            pressure,
+            compacted,
+            due_files,
+            retry_schedule,
+            retention_clock,
+            throttle,
+            now,
+            is_space_low,
+            is_out_of_space,
+        }
+    }
+
+    /// Trims all lanes. Returns a report, and the files to compact once the index is durable. Blocks.
+    pub fn trim_all(&mut self, clock: &dyn Clock) -> Result<(CleanupReport, Vec<u64>), CompactionError> {
+        let now = self.retention_clock.now(self.reader.index(), clock.now(), Instant::now())?;
+        self.now = now;
+        let mut report = CleanupReport::default();
+        // A process that has run out of file descriptors cannot write either, although the disk has space.
+        let lacks_space = || self.writer.shortfall(self.writer.file_bytes()).is_ok_and(|missing_bytes| missing_bytes > 0);
+        let is_full = self.writer.is_full() && lacks_space();
+        self.reader.holds().begin_pass(now, applied_marks(self.reader.index())?, is_full);
+        let live_bytes = self.trim(now, &mut report)?;
+        let shortfall = self.pressure.space_shortfall(live_bytes);
+        report.early_drops = self.pressure.drop_oldest(shortfall, &mut self.oldest, now)?;
+        for early in &report.early_drops {
+            report.events += early.events();
+            report.bytes += early.bytes;
+        }
+        let (active_file, _) = self.reader.volume().end();
+        let mut due = self.select_due_files(now, active_file, shortfall);
+        if due.contains(&active_file) {
+            // The active file can be compacted only after the writer has moved to a new one. On a full disk, do not
+            // spend space on that.
+            if !self.writer.is_full() {
+                let _ = self.writer.release(&[], &[]);
+            }
+            due.retain(|file| *file != active_file);
+        }
+        (self.due_files, self.is_space_low, self.is_out_of_space) = (due.clone(), shortfall > 0, false);
+        self.update_throttle();
+        Ok((report, due))
+    }
+
+    /// Returns the delay before the next scan, given that the last one took `elapsed`.
+    pub fn next_scan_delay(&self, elapsed: Duration) -> Duration {
+        let is_urgent = self.is_space_low || self.writer.is_full();
+        let interval = self.config.interval;
+        if is_urgent { interval } else { (elapsed * SCAN_CPU_DIVISOR).clamp(interval, interval * MAX_INTERVAL_FACTOR) }
+    }
+
+    fn update_throttle(&mut self) {
+        let (volume, dead) = (self.reader.volume(), self.reader.index().dead_bytes_by_file());
+        let (last, end) = volume.end();
+        let file_bytes = self.writer.file_bytes();
+        let live = |file: &u64| file_bytes.saturating_sub(dead.get(file).map_or(0, |dead| dead.bytes));
+        let due = self.due_files.iter().map(live).sum();
+        self.throttle.update(Instant::now(), last * file_bytes + end, volume.stored_bytes(), due);
+    }
+
+    /// Compacts a file, or schedules a retry if that is not possible now. Blocks.
+    pub fn compact(&mut self, file: u64) -> Result<CleanupReport, CompactionError> {
+        if self.is_out_of_space {
+            return Ok(CleanupReport::default());
+        }
+        let result = self.rewrite_live_frames(file);
+        if let Ok(Some(last_round)) = result {
+            self.retry_schedule.remove(&file);
+            self.compacted.insert(file, last_round);
+        } else if !self.is_out_of_space {
+            let (min_backoff, max_backoff) = RETRY_BACKOFF_BOUNDS;
+            let backoff = self.retry_schedule.get(&file).map_or(min_backoff, |(_, previous)| max_backoff.min(*previous * 2));
+            self.retry_schedule.insert(file, (Instant::now() + backoff, backoff));
+        }
+        Ok(CleanupReport { compacted_files: u64::from(result?.is_some()), ..CleanupReport::default() })
+    }
+
+    /// Deletes expired events from all lanes. Returns the bytes that remain in them.
+    fn trim(&mut self, now: Timestamp, report: &mut CleanupReport) -> Result<u64, CompactionError> {
+        let mut live_bytes: u64 = 0;
+        for (lane, state) in self.reader.index().all_lanes()? {
+            live_bytes += state.bytes.saturating_sub(state.dropped_bytes);
+            if state.start == state.end {
+                continue;
+            }
+            let Some(retention) = (self.retention_of)(lane.stream) else { continue };
+            let is_age_only = retention.retained_bytes.is_none() && retention.trimmed_to.is_none() && !retention.is_deleted;
+            if is_age_only && retention.max_age.is_none() {
+                continue;
+            }
+            let received = self.oldest.cached(lane, state.start).filter(|_| is_age_only);
+            if let (Some(received), Some(age)) = (received, retention.max_age)
+                && now < add_duration(received, age)
+            {
+                continue;
+            }
+            let start = match retention.retained_start(&self.reader, lane, &state, now) {
+                Ok(start) => start,
+                // The lane is trimmed after it is repaired.
+                Err(ReadError::Volume(error)) => {
+                    tracing::debug!(%lane, %error, "cannot trim a lane until it is repaired");
+                    continue;
+                }
+                Err(ReadError::Index(error)) => return Err(error.into()),
+            };
+            let trimmed = drop_before(&self.reader, lane, start, now)?;
+            report.events += trimmed.events;
+            report.bytes += trimmed.bytes;
+            live_bytes = live_bytes.saturating_sub(trimmed.bytes);
+            if is_age_only && let Some(state) = self.reader.index().lane(lane)? {
+                self.oldest.received_at(&self.reader, lane, state.start)?;
+            }
+        }
+        Ok(live_bytes)
+    }
+
+    /// Returns the files to compact, ordered by most dead bytes: those with enough dead data, or with overdue dead
+    /// data. If space is low, less dead data suffices until `shortfall` is covered.
+    fn select_due_files(&self, now: Timestamp, active_file: u64, shortfall: u64) -> Vec<u64> {
+        let blocking_files = self.writer.files_blocking_release();
+        let is_deferred = |file| self.retry_schedule.get(&file).is_some_and(|(at, _)| Instant::now() < *at);
+        let mut dead_files = self.reader.index().dead_bytes_by_file();
+        if let Some(blocking_files) = blocking_files.clone() {
+            let files = self.reader.volume().all_files().into_iter().map(|(file, _)| file);
+            for file in files.filter(|file| blocking_files.contains(file)) {
+                dead_files.entry(file).or_insert(DeadBytes { bytes: 0, since: now });
+            }
+        }
+        let mut due: Vec<(u64, DeadBytes)> = dead_files.into_iter().collect();
+        due.retain(|(file, _)| !self.compacted.contains_key(file) && !is_deferred(*file));
+        due.sort_by_key(|(_, dead)| std::cmp::Reverse(dead.bytes));
+        let (is_urgent, mut shortfall) = (shortfall > 0, shortfall);
+        let recent_cutoff = now.0.saturating_sub(millis(self.config.interval * COMPACTION_DELAY_PASSES));
+        let is_still_expiring = |dead: &DeadBytes| {
+            !is_urgent && dead.since.0 > recent_cutoff && !self.pressure.is_dead_fraction(dead.bytes, 1)
+        };
+        due.retain(|(file, dead)| {
+            let is_dead = if *file == active_file {
+                // Compacting the active file also wastes its unused space.
+                dead.bytes >= self.writer.file_bytes() / DEAD_FRACTION_DIVISOR
+            } else {
+                let reclaimable = self.pressure.reclaimable_bytes(dead.bytes);
+                let frees_space = shortfall > 0 && reclaimable > 0;
+                shortfall = shortfall.saturating_sub(reclaimable);
+                frees_space || (self.pressure.is_dead_fraction(dead.bytes, DEAD_FRACTION_DIVISOR) && !is_still_expiring(dead))
+            };
+            is_dead || self.is_overdue(dead) || blocking_files.as_ref().is_some_and(|files| files.contains(file))
+        });
+        due.into_iter().map(|(file, _)| file).collect()
+    }
+
+    /// Returns whether the live data of the first due files fits in one file, which may then be allocated from the
+    /// reserve.
+    fn should_use_reserve(&self) -> bool {
+        let plans = self.due_files.iter().filter_map(|file| self.plan_compaction(*file).ok().flatten());
+        let live: Vec<u64> = plans.take(MIN_FILES_FOR_RESERVE).map(|plan| plan.live_bytes()).collect();
+        live.len() == MIN_FILES_FOR_RESERVE && live.iter().sum::<u64>() <= self.writer.file_bytes()
+    }
+
+    /// Returns whether the dead data is older than `max_dead_age`.
+    fn is_overdue(&self, dead: &DeadBytes) -> bool {
+        self.now.0 >= dead.since.0.saturating_add(millis(self.config.max_dead_age))
+    }
+
+    /// Plans what to do with each frame of a file. Returns `None` if the file cannot be compacted now.
+    fn plan_compaction(&self, file: u64) -> Result<Option<Compaction>, CompactionError> {
+        let (index, volume) = (self.reader.index(), self.reader.volume());
+        let Ok(Some(scanned)) = volume.scan(file) else { return Ok(None) };
+        Compaction::plan(&scanned, &self.writer.log_ends(), index, volume)
+    }
+
+    /// Rewrites the live frames of a file. Returns the last round seen in the file, or `None` if it cannot be compacted
+    /// now.
+    fn rewrite_live_frames(&mut self, file: u64) -> Result<Option<u64>, CompactionError> {
+        let (index, volume) = (self.reader.index(), self.reader.volume());
+        // Scanning the file is CPU-intensive, so run it at low priority.
+        let joined = thread::scope(|scope| {
+            let scan_thread = scope.spawn(|| {
+                lower_priority();
+                self.plan_compaction(file)
+            });
+            scan_thread.join()
+        });
+        let Some(mut plan) = joined.unwrap_or(Ok(None))? else { return Ok(None) };
+        while let Some(mut step) = plan.next_step(volume, COMPACTION_STEP_BYTES)? {
+            let start = Instant::now();
+            let entries = std::mem::take(&mut step.entries);
+            let bytes = entries.iter().map(Entry::encoded_len).sum();
+            let Some(places) = self.write_with_priority(&entries) else {
+                self.is_out_of_space = self.is_space_low || self.writer.is_full();
+                return Ok(None);
+            };
+            index.apply_compaction(step.shard, &step.into_result(&places), self.now)?;
+            if !self.writer.is_full() {
+                thread::sleep(self.throttle.pause_after(bytes, start.elapsed(), self.is_space_low));
+            }
+        }
+        Ok(Some(plan.last_round()))
+    }
+
+    /// Writes entries ahead of all others, which may be waiting for space. Uses a file from the reserve if that is
+    /// necessary and worthwhile.
+    ///
+    /// Returns their locations, or `None` if there is no space. The entries are never queued, because a late write
+    /// could undo a newer compaction of the same frames.
+    fn write_with_priority(&self, entries: &[Entry]) -> Option<Vec<Option<FrameLocation>>> {
+        // The error can be ignored: the volume writer hits the same disk failure and ends the process.
+        match self.writer.write_priority(entries, false).ok()? {
+            None if self.should_use_reserve() => self.writer.write_priority(entries, true).ok()?,
+            written => written,
+        }
+    }
+
+    /// Returns whether enough files are compacted to release them. Releasing creates a new file, so a single one frees
+    /// no space.
+    pub fn should_release(&self) -> bool {
+        let dead = self.reader.index().dead_bytes_by_file();
+        let is_overdue = |file| dead.get(file).is_none_or(|dead| self.is_overdue(dead));
+        self.compacted.len() > 1 || (!self.writer.is_full() && self.compacted.keys().any(is_overdue))
+    }
+
+    /// Releases the compacted files, and returns those that may be removed. The index must have been flushed since they
+    /// were compacted.
+    pub fn release(&mut self) -> Vec<u64> {
+        let files: Vec<(u64, u64)> = self.compacted.iter().map(|(file, last)| (*file, *last)).collect();
+        let applied = applied_marks(self.reader.index()).unwrap_or_default();
+        // The error can be ignored: the volume writer hits the same disk failure and ends the process.
+        let released = self.writer.release(&files, &applied).ok().flatten().unwrap_or_default();
+        released.iter().for_each(|file| _ = self.compacted.remove(file));
+        released
+    }
+
+    /// Removes files that no longer have readers.
+    pub fn remove(&self, files: &[u64]) -> Result<(), IndexError> {
+        for &file in files {
+            if let Err(error) = self.writer.recycle(self.reader.volume(), file) {
+                tracing::warn!(file, %error, "failed to delete a volume file; will retry at the next start");
+            }
+            self.reader.index().remove_file(file)?;
+        }
+        Ok(())
+    }
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Returns the applied mark of each shard.
+fn applied_marks(index: &Index) -> Result<Vec<(ShardId, Seq)>, IndexError> {
+    Ok(index.shards()?.into_iter().map(|(shard, mark)| (shard, mark.seq)).collect())
+}

@@ -1,0 +1,304 @@
+//! Compacts a mostly dead volume file: live frames are rewritten, and checkpoints replace the dead ones.
+//!
+//! Compaction yields entries to write and, once they are synced, index updates. The file may be released only after the
+//! index is durable ([`WriterHandle::release`](crate::WriterHandle::release)). A file that is damaged, or holds frames
+//! that are not durably applied, is never compacted.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+
+use meridian_types::{Lane, Offset, ProducerId, Seq, ShardId};
+
+use crate::index::{Index, IndexError, CompactionResult};
+use crate::record::{Entry, RECORD_BYTES};
+use crate::volume::{ReadError, ScannedEntry, ScannedFile, ScannedRound, VolumeReader};
+use crate::{DroppedRun, FrameHeader, FrameKind, FrameLocation, invariants};
+
+/// Maximum number of frames rewritten in one step.
+const MAX_FRAMES_PER_STEP: usize = 1024;
+/// Number of producers read from the index at a time.
+const PRODUCER_BATCH_SIZE: usize = 1024;
+/// A checkpoint up to this size is always merged with its neighbours; a larger one only if it is at most
+/// `MAX_MERGE_RATIO` times the neighbour's size. This keeps checkpoints few without repeatedly rewriting large ones.
+const SMALL_CHECKPOINT_BYTES: usize = 64 * 1024;
+const MAX_MERGE_RATIO: usize = 8;
+
+/// An error from compacting a file.
+#[derive(Debug, thiserror::Error)]
+pub enum CompactionError {
+    /// A frame cannot be read. The file is left for repair.
+    #[error(transparent)]
+    Volume(#[from] ReadError),
+    /// The index cannot be read or written.
+    #[error(transparent)]
+    Index(#[from] IndexError),
+    /// A checkpoint frame cannot be decoded.
+    #[error("frame {1} of shard {0}: {2}")]
+    Checkpoint(ShardId, Seq, &'static str),
+}
+
+/// The plan for compacting one file.
+#[derive(Debug)]
+pub struct Compaction {
+    file: u64,
+    last_round: u64,
+    shards: VecDeque<(ShardId, ShardCompaction)>,
+}
+
+/// One shard's frames to rewrite and ranges to drop.
+#[derive(Debug, Default)]
+struct ShardCompaction {
+    live: VecDeque<(FrameHeader, FrameLocation)>,
+    dropped: VecDeque<DroppedRun>,
+}
+
+/// One batch of compaction entries for a single shard.
+#[derive(Debug)]
+pub struct CompactionStep {
+    pub shard: ShardId,
+    /// The entries, in write order.
+    pub entries: Vec<Entry>,
+    file: u64,
+    live: Vec<(FrameHeader, FrameLocation)>,
+    dropped: Vec<DroppedRun>,
+}
+
+impl Compaction {
+    /// Plans the compaction of a scanned file, or returns `None` if it cannot be compacted now.
+    ///
+    /// `ends` holds each shard's last seq, read after the scan; 0 if the log was fully truncated. A shard missing from
+    /// `ends` has an unknown end and pins the file.
+    ///
+    /// # Errors
+    /// See [`CompactionError`].
+    pub fn plan(
+        scanned: &ScannedFile,
+        ends: &BTreeMap<ShardId, Seq>,
+        index: &Index,
+        volume: &VolumeReader,
+    ) -> Result<Option<Self>, CompactionError> {
+        let mut frames_by_shard: BTreeMap<ShardId, BTreeMap<Seq, (FrameHeader, FrameLocation)>> = BTreeMap::new();
+        let mut locations = LocationCache { index, prefetched: HashMap::new() };
+        // The scan misses rounds with a damaged header, and those may hold live frames.
+        let Ok(file) = &scanned.header else { return Ok(None) };
+        let is_intact = |(round, number): (&ScannedRound, u64)| {
+            round.is_intact && round.unreadable_entries() == 0 && round.header.number == number
+        };
+        if !scanned.rounds.iter().zip(file.first_round..).all(is_intact) {
+            return Ok(None);
+        }
+        for entry in scanned.rounds.iter().flat_map(|round| &round.entries) {
+            let ScannedEntry::Frame { header, location, .. } = entry else { continue };
+            let shard = header.shard_id();
+            if index.durable_mark(shard).is_none_or(|mark| mark.seq < header.last_seq()) {
+                // A truncated frame that was not replaced is permanently dead, since new appends go to other files.
+                if ends.get(&shard).is_some_and(|end| *end < header.seq) {
+                    continue;
+                }
+                return Ok(None);
+            }
+            // If the index points elsewhere, the frame was rewritten, truncated or dropped.
+            if locations.location(shard, header.seq)? == Some(*location) {
+                frames_by_shard.entry(shard).or_default().insert(header.seq, (*header, *location));
+            }
+        }
+        let mut starts: HashMap<Lane, Offset> = HashMap::new();
+        let mut shards = VecDeque::new();
+        for (shard, frames) in frames_by_shard {
+            let (mut compaction, mut trimmed_lanes) = (ShardCompaction::default(), BTreeSet::new());
+            for (header, location) in frames.into_values() {
+                let is_live = match header.kind {
+                    FrameKind::Events => {
+                        let lane = header.lane();
+                        let start = match starts.get(&lane) {
+                            Some(start) => *start,
+                            None => index.lane(lane)?.map_or(Offset(u64::MAX), |state| state.start),
+                        };
+                        starts.insert(lane, start);
+                        header.next_offset() > start
+                    }
+                    // A damaged frame is retained until it is repaired.
+                    FrameKind::CursorCommit => {
+                        let frame = volume.read_expecting(location, shard, header.seq);
+                        invariants::must_retain_frame(frame.map_or(Ok(true), |frame| index.has_live_rows(&frame))?)
+                    }
+                    _ => false,
+                };
+                if is_live {
+                    compaction.live.push_back((header, location));
+                } else {
+                    compaction.push_dropped(dropped_range(&header, location, volume)?);
+                    if header.kind == FrameKind::Events {
+                        trimmed_lanes.insert(header.lane());
+                    }
+                }
+            }
+            for lane in trimmed_lanes {
+                compaction.attach_producer_batches(lane, index)?;
+            }
+            compaction.merge_adjacent_checkpoints(shard, file.number, index, volume)?;
+            shards.push_back((shard, compaction));
+        }
+        let last_round =
+            scanned.rounds.last().map_or(file.first_round.saturating_sub(1), |last| last.header.number);
+        Ok(Some(Self { file: file.number, last_round, shards }))
+    }
+
+    /// Returns the last round seen in the file, which [`WriterHandle::release`](crate::WriterHandle::release) requires.
+    pub fn last_round(&self) -> u64 {
+        self.last_round
+    }
+
+    /// Returns the number of bytes that the compaction will write.
+    pub fn live_bytes(&self) -> u64 {
+        let live = self.shards.iter().flat_map(|(_, compaction)| &compaction.live);
+        let dropped = self.shards.iter().flat_map(|(_, compaction)| &compaction.dropped);
+        let frames =
+            live.map(|(_, location)| u64::from(location.len)).chain(dropped.map(|run| run.frame_len() as u64));
+        frames.map(|bytes| RECORD_BYTES as u64 + bytes).sum()
+    }
+
+    /// Returns the next step, of about `max_bytes` and at least one frame, or `None` when done.
+    ///
+    /// # Errors
+    /// See [`CompactionError`].
+    pub fn next_step(&mut self, volume: &VolumeReader, max_bytes: usize) -> Result<Option<CompactionStep>, CompactionError> {
+        while let Some((shard, compaction)) = self.shards.front_mut() {
+            let shard = *shard;
+            let (entries, live, dropped) = Default::default();
+            let mut step = CompactionStep { shard, entries, file: self.file, live, dropped };
+            let (mut bytes, mut reader) = (0, volume.span_reader());
+            while bytes < max_bytes && step.entries.len() < MAX_FRAMES_PER_STEP {
+                if let Some((header, location)) = compaction.live.pop_front() {
+                    bytes += location.len as usize;
+                    step.entries.push(Entry::Moved(reader.read(location, shard, header.seq)?));
+                    step.live.push((header, location));
+                } else if let Some(run) = compaction.dropped.pop_front() {
+                    let frame = run.frame();
+                    bytes += frame.encoded_len();
+                    step.entries.push(Entry::Moved(frame));
+                    step.dropped.push(run);
+                } else {
+                    break;
+                }
+            }
+            if !step.entries.is_empty() {
+                return Ok(Some(step));
+            }
+            self.shards.pop_front();
+        }
+        Ok(None)
+    }
+}
+
+impl ShardCompaction {
+    /// Appends a dropped range, in log order, merging it with the previous one if they are adjacent.
+    fn push_dropped(&mut self, run: DroppedRun) {
+        if self.dropped.back_mut().is_none_or(|last| !last.join(&run)) {
+            self.dropped.push_back(run);
+        }
+    }
+
+    /// Records in each dropped range the producer batches that may still be retried.
+    fn attach_producer_batches(&mut self, lane: Lane, index: &Index) -> Result<(), IndexError> {
+        let mut from = Some(ProducerId(0));
+        while let Some(first) = from {
+            let producers = index.producers_of(lane, first, PRODUCER_BATCH_SIZE)?;
+            for (id, state) in &producers {
+                for batch in &state.batches {
+                    let position = self.dropped.partition_point(|run| run.last() < batch.seq);
+                    if let Some(run) = self.dropped.get_mut(position).filter(|run| run.first() <= batch.seq) {
+                        run.record_batch((lane.stream, lane.partition, *id), state.epoch, *batch);
+                    }
+                }
+            }
+            let last = producers.last().filter(|_| producers.len() == PRODUCER_BATCH_SIZE);
+            from = last.and_then(|(last, _)| last.0.checked_add(1)).map(ProducerId);
+        }
+        Ok(())
+    }
+
+    /// Merges each dropped range with adjacent checkpoints. Otherwise one checkpoint per compacted file would
+    /// accumulate for ever.
+    fn merge_adjacent_checkpoints(
+        &mut self,
+        shard: ShardId,
+        file: u64,
+        index: &Index,
+        volume: &VolumeReader,
+    ) -> Result<(), CompactionError> {
+        let neighbour = |seq: Seq, merged_with: &DroppedRun| -> Result<Option<DroppedRun>, CompactionError> {
+            let Some((first, last, location)) = index.dropped(shard, seq)? else { return Ok(None) };
+            // Recovery replays a checkpoint that the index lost in a crash, so merging it would duplicate its range.
+            if index.durable_mark(shard).is_none_or(|mark| mark.seq < last) {
+                return Ok(None);
+            }
+            let worth_merging = location.len as usize <= SMALL_CHECKPOINT_BYTES.max(MAX_MERGE_RATIO * merged_with.frame_len());
+            // Checkpoints in this file are already among the dropped ranges.
+            if location.file == file || !worth_merging {
+                return Ok(None);
+            }
+            // Leave a damaged checkpoint as it is.
+            let Ok(frame) = volume.read_expecting(location, shard, first) else { return Ok(None) };
+            DroppedRun::from_checkpoint(&frame).map(Some).map_err(|reason| CompactionError::Checkpoint(shard, first, reason))
+        };
+        for run in std::mem::take(&mut self.dropped) {
+            // A checkpoint from another file may have closed the gap to the previous range.
+            let mut last = self.dropped.pop_back();
+            let joined = last.as_mut().is_some_and(|last| last.join(&run));
+            let mut merged = if joined { last.take().unwrap_or(run) } else { run };
+            self.dropped.extend(last);
+            while !joined
+                && let Some(mut before) = neighbour(merged.first().prev(), &merged)?
+                && before.join(&merged)
+            {
+                merged = before;
+            }
+            while let Some(after) = neighbour(merged.last().next(), &merged)?
+                && merged.join(&after)
+            {}
+            self.dropped.push_back(merged);
+        }
+        Ok(())
+    }
+}
+
+impl CompactionStep {
+    /// Returns the index update to apply once the entries are synced at `locations`.
+    pub fn into_result(self, locations: &[Option<FrameLocation>]) -> CompactionResult {
+        let mut locations = locations.iter().copied().flatten();
+        let live = self.live.into_iter().zip(locations.by_ref());
+        let moved = live.map(|((header, from), to)| (header, from, to)).collect();
+        CompactionResult { file: self.file, moved, dropped: self.dropped.into_iter().zip(locations).collect() }
+    }
+}
+
+fn dropped_range(header: &FrameHeader, location: FrameLocation, volume: &VolumeReader) -> Result<DroppedRun, CompactionError> {
+    if header.kind != FrameKind::Checkpoint {
+        // Use the HLC: the producer's timestamp is in the payload, which is no longer needed.
+        return Ok(DroppedRun::new(header, header.hlc.time()));
+    }
+    let (shard, seq) = (header.shard_id(), header.seq);
+    let frame = volume.read_expecting(location, shard, seq)?;
+    DroppedRun::from_checkpoint(&frame).map_err(|reason| CompactionError::Checkpoint(shard, seq, reason))
+}
+
+/// Prefetches frame locations in seq order, so that each index row is read once.
+struct LocationCache<'a> {
+    index: &'a Index,
+    prefetched: HashMap<ShardId, VecDeque<(Seq, FrameLocation)>>,
+}
+
+impl LocationCache<'_> {
+    fn location(&mut self, shard: ShardId, seq: Seq) -> Result<Option<FrameLocation>, IndexError> {
+        let next = self.prefetched.entry(shard).or_default();
+        while next.pop_front_if(|(buffered_seq, _)| *buffered_seq < seq).is_some() {}
+        if next.is_empty() {
+            next.extend(self.index.locations(shard, seq, MAX_FRAMES_PER_STEP)?);
+        }
+        if next.front().is_some_and(|(buffered_seq, _)| *buffered_seq > seq) {
+            // The seq went backwards, which happens for rewritten frames.
+            return self.index.location(shard, seq);
+        }
+        Ok(next.front().filter(|(buffered_seq, _)| *buffered_seq == seq).map(|(_, location)| *location))
+    }
+}

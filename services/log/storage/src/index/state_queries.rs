@@ -1,0 +1,164 @@
+//! Queries the state rows ([`crate::state_row`]) in the index.
+
+use bytes::Bytes;
+use meridian_types::ShardId;
+
+use super::state_rows::{SEQ_BYTES, row_key, split_value};
+use super::keys::Family;
+use super::{Direction, Index, IndexError, KeyRange};
+use crate::Frame;
+use crate::state_row::StateRow;
+
+impl Index {
+    /// Returns up to `limit` rows of a shard whose keys start with `prefix`, in key order, starting after `after`.
+    /// Includes tombstones.
+    ///
+    /// # Errors
+    /// Fails if the index cannot be read.
+    pub fn state_rows(
+        &self,
+        shard: ShardId,
+        prefix: &[u8],
+        after: Option<&[u8]>,
+        limit: usize,
+    ) -> Result<Vec<StateRow>, IndexError> {
+        let (key_prefix, shard_prefix_len) = (row_key(shard, prefix), row_key(shard, &[]).len());
+        let range = match after {
+            // Appending a zero byte gives the smallest key after `after`.
+            Some(after) => KeyRange::prefix_from(&key_prefix, &[&row_key(shard, after)[..], &[0]].concat()),
+            None => KeyRange::prefix(&key_prefix),
+        };
+        let pairs = self.kv.scan(Family::Cursors, &range, Direction::Forward, limit)?;
+        let to_row = |(full_key, value): (Vec<u8>, Vec<u8>)| {
+            split_value(&full_key, &value)?;
+            Ok(StateRow { key: Bytes::from(full_key).slice(shard_prefix_len..), value: Bytes::from(value).slice(SEQ_BYTES..) })
+        };
+        pairs.into_iter().map(to_row).collect()
+    }
+
+    /// Returns whether any row written by `frame` is still current. An undecodable payload counts as live.
+    pub(crate) fn has_live_rows(&self, frame: &Frame) -> Result<bool, IndexError> {
+        let shard = frame.header.shard_id();
+        let Some(rows) = StateRow::decode_all(&frame.payload) else { return Ok(true) };
+        for row in rows {
+            let full_key = row_key(shard, &row.key);
+            if let Some(value) = self.kv.get(Family::Cursors, &full_key)?
+                && split_value(&full_key, &value)?.0 == frame.header.seq
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use meridian_types::{
+        Hlc, LogEpoch, Offset, Origin, Partition, RegionId, Seq, ShardNo, StreamId, TenantId, Timestamp,
+    };
+
+    use super::*;
+    use crate::index::{FrameEffects, MemoryKeyValue};
+    use crate::{Chain, DroppedRun, FrameHeader, FrameKind, FrameLocation};
+
+    const SHARD: ShardId = ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(0) };
+
+    fn index() -> Index {
+        Index::open(Arc::new(MemoryKeyValue::new())).unwrap()
+    }
+
+    fn row(key: &'static str, value: &'static str) -> StateRow {
+        StateRow { key: key.into(), value: value.into() }
+    }
+
+    fn frame(seq: Seq, prev_chain: Chain, payload: Bytes) -> Frame {
+        let fields = FrameHeader {
+            kind: FrameKind::CursorCommit,
+            origin: SHARD.origin,
+            shard: SHARD.no,
+            seq,
+            log_epoch: LogEpoch(1),
+            hlc: Hlc(seq.0),
+            tenant: TenantId(0),
+            stream: StreamId(0),
+            partition: Partition(0),
+            base_offset: Offset::ZERO,
+            events: 0,
+            payload_len: 0,
+            payload_crc: 0,
+            chain: Chain::GENESIS,
+        };
+        Frame::build(fields, prev_chain, payload)
+    }
+
+    fn log(frames: &[&[StateRow]]) -> Vec<Frame> {
+        let mut log: Vec<Frame> = Vec::new();
+        for (seq, rows) in (1..).zip(frames) {
+            let prev_chain = log.last().map_or(Chain::GENESIS, |last| last.header.chain);
+            log.push(frame(Seq(seq), prev_chain, StateRow::encode_all(rows)));
+        }
+        log
+    }
+
+    fn location(frame: &Frame) -> FrameLocation {
+        FrameLocation { file: frame.header.seq.0, offset: 4096, len: 100 }
+    }
+
+    fn apply(index: &Index, frames: &[Frame]) {
+        let effects = |frame: &Frame| FrameEffects {
+            transaction: None,
+            header: frame.header,
+            location: location(frame),
+            producer: None,
+            max_timestamp: Timestamp(0),
+            state_rows: Some(frame.payload.clone()),
+        };
+        index.apply(SHARD, &frames.iter().map(effects).collect::<Vec<_>>()).unwrap();
+    }
+
+    fn rows(index: &Index) -> Vec<StateRow> {
+        let mut rows = index.state_rows(SHARD, &[], None, usize::MAX).unwrap();
+        rows.retain(|row| row.purges_through().is_none());
+        rows
+    }
+
+    #[test]
+    fn retains_frame_from_newer_version() {
+        let payload = StateRow::encode_all(&[row("key", "value")]);
+        let newer_payload = [&[payload[0] + 1], &payload[1..]].concat();
+        let is_live = |payload| index().has_live_rows(&frame(Seq(1), Chain::GENESIS, payload)).unwrap();
+        assert!(!is_live(payload), "the index has no such row");
+        assert!(is_live(newer_payload.into()));
+    }
+
+    #[test]
+    fn purge_frees_frames_even_on_replica_with_gap() {
+        let log = log(&[
+            &[row("deleted", "1"), row("old", "1"), row("stays", "1")],
+            &[row("deleted", "")],
+            &[row("later", "1"), row("stays", "1")],
+            &[StateRow::purge_marker(Seq(2))],
+        ]);
+        let expected = [row("later", "1"), row("stays", "1")];
+        let (one_by_one, batched) = (index(), index());
+        log.iter().for_each(|frame| apply(&one_by_one, std::slice::from_ref(frame)));
+        apply(&batched, &log);
+        for index in [one_by_one, batched] {
+            assert_eq!(rows(&index), expected);
+            let is_live: Vec<bool> = log.iter().map(|frame| index.has_live_rows(frame).unwrap()).collect();
+            assert_eq!(is_live, [false, false, true, true]);
+            let dead: Vec<u64> = index.dead_bytes_by_file().into_keys().collect();
+            assert_eq!(dead, [1, 2], "their room comes back");
+        }
+
+        let replica = index();
+        apply(&replica, &log[..1]);
+        replica.skip(SHARD, &DroppedRun::new(&log[1].header, Timestamp(0)), location(&log[1])).unwrap();
+        assert_eq!(rows(&replica).len(), 3, "it never heard that one is gone");
+        apply(&replica, &log[2..]);
+        assert_eq!(rows(&replica), expected);
+    }
+}

@@ -1,0 +1,127 @@
+//! Writes the state rows ([`crate::state_row`]) of applied frames, each tagged with the seq of the frame that last
+//! wrote it.
+//!
+//! A deletion is stored as a tombstone row. Rows are removed only when a frame purges them.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use meridian_types::{Seq, ShardId};
+
+use super::keys::{self, Family};
+use super::rows::find_locations_row;
+use super::{Batch, Direction, IndexError, KeyRange, KeyValue, RowError};
+use crate::FrameLocation;
+use crate::state_row::StateRow;
+
+/// Length of the seq that precedes each stored value.
+pub(super) const SEQ_BYTES: usize = 8;
+/// Number of rows scanned at a time during a purge.
+const PURGE_BATCH_ROWS: usize = 1024;
+
+/// The state rows that a run writes, by key, each with its last writer's seq and its value.
+#[derive(Default)]
+pub(super) struct StateRowUpdates {
+    rows: BTreeMap<Bytes, (Seq, Bytes)>,
+    /// Bytes of overwritten rows, by the frame that wrote them.
+    overwritten: BTreeMap<Seq, u64>,
+    /// Rows written by frames up to this seq are purged.
+    purge_through: Seq,
+}
+
+impl StateRowUpdates {
+    /// Adds a frame's rows. A payload that this version cannot decode is ignored.
+    pub fn add(&mut self, seq: Seq, payload: &Bytes) {
+        for row in StateRow::decode_all(payload).into_iter().flatten() {
+            // A frame can purge only the rows of earlier frames.
+            self.purge_through = self.purge_through.max(row.purges_through().unwrap_or_default().min(seq.prev()));
+            let StateRow { key, value } = row;
+            let len = key.len();
+            if let Some((old_seq, old)) = self.rows.insert(key, (seq, value)) {
+                *self.overwritten.entry(old_seq).or_default() += (len + old.len()) as u64;
+            }
+        }
+    }
+
+    /// Adds the rows to `batch` and returns the bytes that became dead in each file. `locations` holds the run's own
+    /// frames, starting at `first`.
+    pub fn write(
+        self,
+        kv: &dyn KeyValue,
+        shard: ShardId,
+        (first, locations): (Seq, &[FrameLocation]),
+        batch: &mut Batch,
+    ) -> Result<BTreeMap<u64, u64>, IndexError> {
+        let Self { mut rows, mut overwritten, purge_through } = self;
+        if purge_through > Seq::ZERO {
+            rows.retain(|key, (seq, value)| {
+                let is_retained = *seq > purge_through;
+                if !is_retained {
+                    *overwritten.entry(*seq).or_default() += (key.len() + value.len()) as u64;
+                }
+                is_retained
+            });
+            purge(kv, shard, purge_through, &rows, (&mut overwritten, &mut *batch))?;
+        }
+        for (key, (seq, value)) in rows {
+            let full_key = row_key(shard, &key);
+            if let Some(old) = kv.get(Family::Cursors, &full_key)? {
+                let (old_seq, old) = split_value(&full_key, &old)?;
+                *overwritten.entry(old_seq).or_default() += (key.len() + old.len()) as u64;
+            }
+            batch.put(Family::Cursors, full_key, [&seq.0.to_le_bytes()[..], &value].concat());
+        }
+        let mut dead_bytes = BTreeMap::new();
+        for (seq, bytes) in overwritten {
+            let run_location = seq.0.checked_sub(first.0).and_then(|index| locations.get(usize::try_from(index).ok()?));
+            let location = match run_location {
+                Some(location) => Some(*location),
+                None => find_locations_row(kv, shard, seq)?
+                    .and_then(|(first, row)| row.locations.get(usize::try_from(seq.0 - first.0).ok()?).copied()),
+            };
+            if let Some(location) = location {
+                *dead_bytes.entry(location.file).or_default() += bytes;
+            }
+        }
+        Ok(dead_bytes)
+    }
+}
+
+/// Deletes the rows of frames up to `through`, except for those in `written`.
+fn purge(
+    kv: &dyn KeyValue,
+    shard: ShardId,
+    through: Seq,
+    written: &BTreeMap<Bytes, (Seq, Bytes)>,
+    (overwritten, batch): (&mut BTreeMap<Seq, u64>, &mut Batch),
+) -> Result<(), IndexError> {
+    let prefix = row_key(shard, &[]);
+    let mut range = KeyRange::prefix(&prefix);
+    loop {
+        let pairs = kv.scan(Family::Cursors, &range, Direction::Forward, PURGE_BATCH_ROWS)?;
+        for (full_key, value) in &pairs {
+            let ((seq, value), key) = (split_value(full_key, value)?, &full_key[prefix.len()..]);
+            if seq <= through && !written.contains_key(key) {
+                *overwritten.entry(seq).or_default() += (key.len() + value.len()) as u64;
+                batch.delete(Family::Cursors, full_key.clone());
+            }
+        }
+        let Some((last, _)) = pairs.last().filter(|_| pairs.len() == PURGE_BATCH_ROWS) else { return Ok(()) };
+        range = KeyRange::prefix_from(&prefix, &[&last[..], &[0]].concat());
+    }
+}
+
+/// Returns the store key of a state row.
+pub(super) fn row_key(shard: ShardId, key: &[u8]) -> Vec<u8> {
+    keys::cursor(keys::STATE_ROWS, &[&keys::shard(shard)[..], key].concat())
+}
+
+/// Splits a stored value into the writer's seq and the row's value.
+pub(super) fn split_value<'a>(full_key: &[u8], value: &'a [u8]) -> Result<(Seq, &'a [u8]), IndexError> {
+    let (seq, value) = value.split_first_chunk::<SEQ_BYTES>().ok_or_else(|| IndexError::InvalidRow {
+        family: Family::Cursors,
+        key: full_key.to_vec(),
+        error: RowError::Short,
+    })?;
+    Ok((Seq(u64::from_le_bytes(*seq)), value))
+}

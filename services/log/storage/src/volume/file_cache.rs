@@ -1,0 +1,229 @@
+//! Tracks a volume's files for readers and keeps a bounded number of them open.
+//!
+//! A node has one file per 64 MiB, so a few terabytes exceed the file descriptor limit. Running out of descriptors is
+//! never treated as damage.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use nix::errno::Errno;
+use nix::sys::resource::{Resource, getrlimit};
+use parking_lot::{Mutex, RwLock};
+
+use super::file_header::file_name;
+use crate::disk::{Disk, DiskFile};
+
+/// The cache uses 1/32 of the descriptor limit, within the bounds below. Reopening a file takes microseconds, whereas a
+/// connection without a descriptor is rejected.
+const FD_LIMIT_DIVISOR: u64 = 32;
+const MIN_OPEN_FILES: u64 = 16;
+const MAX_OPEN_FILES: u64 = 128;
+
+/// The files of a volume, by number.
+pub(super) struct VolumeFiles {
+    by_number: RwLock<BTreeMap<u64, Arc<VolumeFile>>>,
+    /// Files removed since this process started.
+    removed: RwLock<BTreeSet<u64>>,
+    cache: Arc<OpenFileCache>,
+}
+
+impl VolumeFiles {
+    pub fn new(disk: Arc<dyn Disk>) -> Self {
+        let limit = getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(soft, _)| soft);
+        let capacity = (limit / FD_LIMIT_DIVISOR).clamp(MIN_OPEN_FILES, MAX_OPEN_FILES) as usize;
+        Self {
+            by_number: RwLock::default(),
+            removed: RwLock::default(),
+            cache: Arc::new(OpenFileCache { disk, capacity, lru: Mutex::default() }),
+        }
+    }
+
+    /// Registers a file whose first `synced` bytes are durable.
+    pub fn add(&self, number: u64, synced: u64) {
+        let file = VolumeFile { number, synced_len: AtomicU64::new(synced), cache: Arc::clone(&self.cache) };
+        self.by_number.write().insert(number, Arc::new(file));
+    }
+
+    /// Unregisters a released file; reads in progress complete. Returns whether it has no readers, and so can be
+    /// reused.
+    pub fn remove(&self, number: u64) -> bool {
+        self.removed.write().insert(number);
+        let file = self.by_number.write().remove(&number);
+        let has_no_readers = file.is_some_and(|file| Arc::into_inner(file).is_some());
+        self.cache.lru.lock().retain(|(file_number, _)| *file_number != number);
+        has_no_readers
+    }
+
+    /// Whether a file was there, and was removed.
+    pub fn was_removed(&self, number: u64) -> bool {
+        self.removed.read().contains(&number)
+    }
+
+    /// Returns each file's number and synced length in ascending order. The last is the current file.
+    pub fn all(&self) -> Vec<(u64, u64)> {
+        self.by_number.read().values().map(|file| (file.number(), file.synced_len())).collect()
+    }
+
+    pub fn get(&self, number: u64) -> Option<Arc<VolumeFile>> {
+        self.by_number.read().get(&number).cloned()
+    }
+
+    /// Returns the file that is being written.
+    pub fn last(&self) -> Option<Arc<VolumeFile>> {
+        self.by_number.read().last_key_value().map(|(_, file)| Arc::clone(file))
+    }
+
+    /// Returns the total synced length of all files.
+    pub fn synced_bytes(&self) -> u64 {
+        self.by_number.read().values().map(|file| file.synced_len()).sum()
+    }
+
+    /// Returns the cache of read handles, which also serves unregistered files.
+    pub fn cache(&self) -> &OpenFileCache {
+        &self.cache
+    }
+}
+
+/// A volume file as readers see it.
+pub(super) struct VolumeFile {
+    number: u64,
+    /// The end of what is synced; moved by the writer after each sync.
+    synced_len: AtomicU64,
+    cache: Arc<OpenFileCache>,
+}
+
+impl VolumeFile {
+    pub fn number(&self) -> u64 {
+        self.number
+    }
+
+    pub fn synced_len(&self) -> u64 {
+        self.synced_len.load(Ordering::Acquire)
+    }
+
+    pub fn set_synced(&self, end: u64) {
+        self.synced_len.store(end, Ordering::Release);
+    }
+
+    /// As [`DiskFile::read_at`].
+    pub fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+        self.cache.get(self.number)?.read_at(buf, offset)
+    }
+
+    /// As [`DiskFile::read_at_uncached`].
+    pub fn read_at_uncached(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
+        let file = self.cache.get(self.number)?;
+        // An uncached read may open an extra descriptor.
+        self.cache.retry_on_fd_limit(|| file.read_at_uncached(buf, offset))
+    }
+}
+
+/// An LRU cache of read handles to volume files.
+pub(super) struct OpenFileCache {
+    disk: Arc<dyn Disk>,
+    capacity: usize,
+    /// Open files, most recently used last.
+    lru: Mutex<VecDeque<(u64, Arc<dyn DiskFile>)>>,
+}
+
+impl OpenFileCache {
+    /// Returns a handle to the file, opening it if necessary.
+    pub fn get(&self, number: u64) -> io::Result<Arc<dyn DiskFile>> {
+        if let Some(file) = self.touch(number) {
+            return Ok(file);
+        }
+        let file = self.retry_on_fd_limit(|| self.disk.open(&file_name(number)))?;
+        let mut lru = self.lru.lock();
+        lru.push_back((number, Arc::clone(&file)));
+        let closed = if lru.len() > self.capacity { lru.pop_front() } else { None };
+        // An evicted file stays open until its last reader drops it.
+        drop(lru);
+        drop(closed);
+        Ok(file)
+    }
+
+    fn touch(&self, number: u64) -> Option<Arc<dyn DiskFile>> {
+        let mut lru = self.lru.lock();
+        let index = lru.iter().rposition(|(file_number, _)| *file_number == number)?;
+        let entry = lru.remove(index)?;
+        let file = Arc::clone(&entry.1);
+        lru.push_back(entry);
+        Some(file)
+    }
+
+    /// Runs `open`. If the process is out of descriptors, closes the cached files and retries once.
+    pub fn retry_on_fd_limit<T>(&self, mut open: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+        match open() {
+            Err(error) if is_out_of_files(&error) => {
+                let closed = std::mem::take(&mut *self.lru.lock());
+                tracing::warn!(closed = closed.len(), %error, "too many open files; closed cached files to continue. Raise the open file limit");
+                drop(closed);
+                open()
+            }
+            other => other,
+        }
+    }
+}
+
+/// Returns whether the process or system is out of file descriptors, which is not a disk fault.
+pub(super) fn is_out_of_files(error: &io::Error) -> bool {
+    error.raw_os_error().is_some_and(|code| [Errno::EMFILE, Errno::ENFILE].contains(&Errno::from_raw(code)))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::AtomicUsize;
+
+    use super::*;
+    use crate::disk::{SimDisk, DiskObserver, ObservedDisk};
+
+    /// Simulates a limit on open files.
+    struct FdLimit {
+        open_count: AtomicUsize,
+        limit: usize,
+    }
+
+    impl DiskObserver for FdLimit {
+        fn before_open(&self) -> io::Result<()> {
+            if self.open_count.load(Ordering::Relaxed) >= self.limit {
+                return Err(Errno::EMFILE.into());
+            }
+            self.open_count.fetch_add(1, Ordering::Relaxed);
+            Ok(())
+        }
+
+        fn on_close(&self) {
+            self.open_count.fetch_sub(1, Ordering::Relaxed);
+        }
+    }
+
+    #[test]
+    fn reads_more_files_than_fd_limit() {
+        for (capacity, limit) in [(4, 1000), (50, 4), (4, 1)] {
+            let disk = SimDisk::new(1);
+            for number in 0..40u64 {
+                disk.create(&file_name(number)).unwrap().write_at(&number.to_le_bytes(), 0).unwrap();
+            }
+            let fd_limit = Arc::new(FdLimit { open_count: AtomicUsize::new(0), limit });
+            let disk = Arc::new(ObservedDisk::new(Arc::new(disk), fd_limit.clone()));
+            let files = VolumeFiles::new(disk.clone());
+            let files = VolumeFiles { cache: Arc::new(OpenFileCache { disk, capacity, lru: Mutex::default() }), ..files };
+            for number in 0..40 {
+                files.add(number, 8);
+            }
+            assert_eq!(fd_limit.open_count.load(Ordering::Relaxed), 0, "nothing is opened before it is read");
+            for number in (0..40).chain([39, 38, 39, 0, 7, 0]) {
+                let mut read = [0; 8];
+                files.get(number).unwrap().read_at(&mut read, 0).unwrap();
+                assert_eq!(u64::from_le_bytes(read), number);
+                assert!(fd_limit.open_count.load(Ordering::Relaxed) <= capacity.min(limit));
+            }
+            // The most recently used files are still open.
+            let last: Vec<u64> = files.cache.lru.lock().iter().map(|(number, _)| *number).collect();
+            assert_eq!(last.last(), Some(&0));
+            assert!(capacity < 4 || limit < 4 || last.contains(&7), "{last:?}");
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! Lets compaction borrow a file from the reserve when the disk is full.
+//!
+//! Until space is available again, the borrowed file accepts only entries that free space. Ordinary writes keep
+//! waiting; otherwise they would exhaust the reserve.
+
+use std::collections::HashMap;
+use std::io;
+
+use meridian_types::{Seq, ShardId};
+
+use super::reserve::Reserve;
+use super::{MAX_RECORDS_PER_ROUND, StageResult, Tail, Volume, padded_round_len};
+use crate::location::FrameLocation;
+use crate::record::{Entry, Promise, RECORD_BYTES};
+use crate::round::RoundBuilder;
+use crate::volume::WriteError;
+
+/// 1/16 of a borrowed file stays free for the empty rounds written at startup.
+const STARTUP_SPACE_DIVISOR: u64 = 16;
+
+/// Whether the current file is borrowed from the reserve, and by which process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ReserveLoan {
+    NotBorrowed,
+    /// Borrowed by an earlier process, as inferred from the disk.
+    EarlierProcess,
+    /// Borrowed by this process, which may not borrow another.
+    ThisProcess,
+}
+
+impl ReserveLoan {
+    /// Infers the state of the last file when a volume is opened. A borrowed file has no new frames, and the reserve is
+    /// short.
+    pub fn detect(has_new_frames: bool, reserve: &Reserve) -> io::Result<Self> {
+        Ok(if has_new_frames || reserve.leaves_room_for(0)? { Self::NotBorrowed } else { Self::EarlierProcess })
+    }
+}
+
+/// A staged round that is set aside while it waits for disk space.
+pub(super) struct SuspendedRound {
+    round: RoundBuilder,
+    staged: Vec<Option<(u64, u32)>>,
+    tails: HashMap<ShardId, Tail>,
+    promises: Vec<Promise>,
+    doubts: Vec<(ShardId, Option<Seq>)>,
+}
+
+impl Volume {
+    /// Writes entries ahead of a round that is waiting for space, using the current file or, if `may_borrow`, a
+    /// borrowed one.
+    ///
+    /// # Errors
+    /// See [`WriteError`]. After [`WriteError::NoSpace`] some entries may have been written.
+    pub(crate) fn write_priority(
+        &mut self,
+        entries: &[Entry],
+        may_borrow: bool,
+    ) -> Result<Vec<Option<FrameLocation>>, WriteError> {
+        let suspended = self.suspend_round();
+        let written = self.write_in_rounds(entries, may_borrow);
+        self.resume_round(suspended);
+        written
+    }
+
+    fn write_in_rounds(
+        &mut self,
+        entries: &[Entry],
+        may_borrow: bool,
+    ) -> Result<Vec<Option<FrameLocation>>, WriteError> {
+        let (mut locations, limit) = (Vec::with_capacity(entries.len()), self.config.max_round_bytes);
+        for entry in entries {
+            if self.stage(entry, limit)? == StageResult::Full {
+                self.commit_priority(&mut locations, may_borrow)?;
+                self.stage(entry, limit)?;
+            }
+        }
+        self.commit_priority(&mut locations, may_borrow)?;
+        Ok(locations)
+    }
+
+    fn commit_priority(&mut self, locations: &mut Vec<Option<FrameLocation>>, may_borrow: bool) -> Result<(), WriteError> {
+        // One file is borrowed for compaction and another to roll to. The records written before that roll must fit in
+        // the first.
+        let records = self.promises.len() + self.doubts.len() + 2 * self.tails.len();
+        let release_bytes = padded_round_len((records * RECORD_BYTES) as u64) + self.config.file_bytes / STARTUP_SPACE_DIVISOR;
+        let is_used_up = self.is_borrowed()? && !self.has_room_in_file(self.round.padded_len() + release_bytes);
+        let committed = if is_used_up { Err(WriteError::NoSpace) } else { self.commit(locations) };
+        match committed {
+            Err(WriteError::NoSpace) if may_borrow && self.loan != ReserveLoan::ThisProcess => {
+                let next_file_bytes = self.config.file_bytes;
+                let result = self.pool.lend(next_file_bytes).and_then(|spare_name| self.roll_to(spare_name));
+                self.poison_if_fatal(result)?;
+                self.loan = ReserveLoan::ThisProcess;
+                self.commit(locations)
+            }
+            committed => committed,
+        }
+    }
+
+    /// Rejects ordinary writes while the current file is borrowed.
+    pub(crate) fn reject_if_borrowed(&mut self) -> Result<(), WriteError> {
+        if self.is_borrowed()? { Err(WriteError::NoSpace) } else { Ok(()) }
+    }
+
+    /// Returns whether the current file is still borrowed. The loan ends once the disk has space again.
+    fn is_borrowed(&mut self) -> Result<bool, WriteError> {
+        if self.loan != ReserveLoan::NotBorrowed && self.pool.reserve().leaves_room_for(0).map_err(WriteError::Fatal)? {
+            self.loan = ReserveLoan::NotBorrowed;
+        }
+        Ok(self.loan != ReserveLoan::NotBorrowed)
+    }
+
+    pub(super) fn suspend_round(&mut self) -> SuspendedRound {
+        let capacity = self.config.max_round_bytes.min(MAX_RECORDS_PER_ROUND * RECORD_BYTES);
+        SuspendedRound {
+            round: std::mem::replace(&mut self.round, RoundBuilder::new(capacity)),
+            staged: std::mem::take(&mut self.staged),
+            tails: std::mem::take(&mut self.staged_tails),
+            promises: std::mem::take(&mut self.staged_promises),
+            doubts: std::mem::take(&mut self.staged_doubts),
+        }
+    }
+
+    pub(super) fn resume_round(&mut self, suspended: SuspendedRound) {
+        self.discard();
+        let SuspendedRound { round, staged, tails, promises, doubts } = suspended;
+        (self.round, self.staged) = (round, staged);
+        (self.staged_tails, self.staged_promises, self.staged_doubts) = (tails, promises, doubts);
+    }
+}

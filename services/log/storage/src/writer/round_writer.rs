@@ -1,0 +1,224 @@
+//! Writes pending submissions as rounds, on the writer thread or inline.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::ops::RangeInclusive;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use meridian_types::{Seq, ShardId};
+
+use super::inline::MAX_INLINE_BYTES;
+use super::{Flushed, Shared, Submission, into_io};
+use crate::location::FrameLocation;
+use crate::record::Entry;
+use crate::volume::{StageResult, Volume, WriteError};
+
+/// A submission that is not yet completely written.
+struct PendingSubmission {
+    submission: Submission,
+    bytes: u64,
+    /// Index of the first entry that is neither staged nor skipped.
+    next_entry: usize,
+    /// Number of entries whose locations are known.
+    written_entries: usize,
+    /// Marks the skipped entries; empty in the usual case that none is skipped.
+    skipped: Vec<bool>,
+    locations: Vec<Option<FrameLocation>>,
+}
+
+/// Owns the volume and the submissions being written to it.
+pub(super) struct RoundWriter {
+    volume: Volume,
+    pending: VecDeque<PendingSubmission>,
+    round_locations: Vec<Option<FrameLocation>>,
+    round_bytes: usize,
+}
+
+impl RoundWriter {
+    pub fn new(volume: Volume) -> Self {
+        let round_bytes = volume.config().max_round_bytes;
+        Self { volume, pending: VecDeque::new(), round_locations: Vec::new(), round_bytes }
+    }
+
+    /// Returns whether all accepted submissions are complete.
+    pub fn is_drained(&self) -> bool {
+        self.pending.is_empty()
+    }
+
+    /// Returns whether an empty round follows the last round with entries.
+    pub fn last_round_is_empty(&self) -> bool {
+        self.volume.last_round_is_empty()
+    }
+
+    /// Writes the empty round. A lack of space is ignored, since the next round proves the previous one just as well.
+    pub fn write_idle(&mut self) -> io::Result<()> {
+        match self.volume.write_idle_round() {
+            Ok(_) | Err(WriteError::NoSpace) => Ok(()),
+            Err(error) => Err(into_io(error)),
+        }
+    }
+
+    /// See [`Volume::release`].
+    pub fn release(
+        &mut self,
+        files: &[(u64, u64)],
+        applied: &[(ShardId, Seq)],
+    ) -> Result<Vec<u64>, WriteError> {
+        self.volume.release(files, applied)
+    }
+
+    /// See [`Volume::erase_current_leftovers`].
+    pub fn erase_leftovers(&mut self) -> Result<(), WriteError> {
+        self.volume.erase_current_leftovers()
+    }
+
+    /// See [`Volume::write_priority`].
+    pub fn write_priority(
+        &mut self,
+        entries: &[Entry],
+        may_borrow: bool,
+    ) -> Result<Vec<Option<FrameLocation>>, WriteError> {
+        self.volume.write_priority(entries, may_borrow)
+    }
+
+    /// See [`Volume::files_blocking_release`].
+    pub fn files_blocking_release(&self) -> Option<RangeInclusive<u64>> {
+        self.volume.files_blocking_release()
+    }
+
+    /// See [`Volume::log_ends`].
+    pub fn log_ends(&self) -> BTreeMap<ShardId, Seq> {
+        self.volume.log_ends()
+    }
+
+    pub fn enqueue_all(&mut self, submissions: VecDeque<Submission>) {
+        for submission in submissions {
+            self.enqueue(submission);
+        }
+    }
+
+    fn enqueue(&mut self, submission: Submission) {
+        let entries = submission.entries.len();
+        let bytes = submission.entries.iter().map(|entry| entry.encoded_len() as u64).sum();
+        let mut pending = PendingSubmission {
+            submission,
+            bytes,
+            next_entry: 0,
+            written_entries: 0,
+            skipped: Vec::new(),
+            locations: vec![None; entries],
+        };
+        for index in 0..entries {
+            if let Entry::Truncation { shard, from } = pending.submission.entries[index] {
+                self.pending.iter_mut().for_each(|earlier| earlier.skip(shard, from, usize::MAX));
+                pending.skip(shard, from, index);
+            }
+        }
+        self.pending.push_back(pending);
+    }
+
+    /// Writes the queue if it is small and can be written quickly. Returns whether the writer thread must be woken.
+    pub fn write_inline(&mut self, shared: &Shared) -> bool {
+        if !self.is_drained() {
+            return true;
+        }
+        let mut queue = shared.queue.lock();
+        if queue.stopped {
+            // The disk failed on another thread, so no submission may complete.
+            return true;
+        }
+        if queue.submissions.is_empty() {
+            return false;
+        }
+        // Rolling to a new file takes several syncs, which is too slow to do inline.
+        if queue.bytes > MAX_INLINE_BYTES || !self.volume.has_room_in_file(2 * MAX_INLINE_BYTES) {
+            return true;
+        }
+        let submissions = queue.take();
+        drop(queue);
+        self.enqueue_all(submissions);
+        let start = Instant::now();
+        let result = self.write(shared);
+        let ended = Instant::now();
+        let mut queue = shared.queue.lock();
+        queue.inline.record_round(ended - start, ended);
+        queue.last_round = Some(ended);
+        // The writer thread must retry and report a failure, and schedule the empty round.
+        result.is_err() || !self.is_drained() || !queue.submissions.is_empty() || queue.parked
+    }
+
+    /// Writes one round and completes the finished submissions. Call it again after [`WriteError::NoSpace`].
+    pub fn write(&mut self, shared: &Shared) -> Result<(), WriteError> {
+        if self.volume.staged_bytes() == 0 {
+            self.stage()?;
+        }
+        let empty = self.volume.staged_bytes() == 0;
+        self.round_locations.clear();
+        let committed = self.volume.reject_if_borrowed().and_then(|()| self.volume.commit(&mut self.round_locations));
+        shared.blocked.store(matches!(committed, Err(WriteError::NoSpace)), Ordering::Release);
+        committed?;
+        if !empty {
+            shared.synced_rounds.fetch_add(1, Ordering::Relaxed);
+        }
+        self.complete_submissions(shared);
+        Ok(())
+    }
+
+    fn stage(&mut self) -> Result<(), WriteError> {
+        for pending in &mut self.pending {
+            while let Some(entry) = pending.submission.entries.get(pending.next_entry) {
+                if !pending.is_skipped(pending.next_entry)
+                    && self.volume.stage(entry, self.round_bytes)? == StageResult::Full
+                {
+                    return Ok(());
+                }
+                pending.next_entry += 1;
+            }
+        }
+        Ok(())
+    }
+
+    /// Assigns the round's locations and runs the callbacks of finished submissions.
+    fn complete_submissions(&mut self, shared: &Shared) {
+        let mut round_locations = self.round_locations.drain(..);
+        for pending in &mut self.pending {
+            for index in pending.written_entries..pending.next_entry {
+                if !pending.is_skipped(index) {
+                    pending.locations[index] = round_locations.next().flatten();
+                }
+            }
+            pending.written_entries = pending.next_entry;
+            if pending.next_entry < pending.submission.entries.len() {
+                break;
+            }
+        }
+        drop(round_locations);
+        while let Some(completed) =
+            self.pending.pop_front_if(|pending| pending.next_entry == pending.submission.entries.len())
+        {
+            shared.queued_bytes.fetch_sub(completed.bytes, Ordering::Relaxed);
+            (completed.submission.on_flushed)(Flushed { locations: completed.locations });
+        }
+    }
+}
+
+impl PendingSubmission {
+    fn is_skipped(&self, index: usize) -> bool {
+        self.skipped.get(index).copied().unwrap_or(false)
+    }
+
+    /// Skips the shard's unstaged frames from seq `from` on, among the entries before `until`.
+    fn skip(&mut self, shard: ShardId, from: Seq, until: usize) {
+        let until = until.min(self.submission.entries.len());
+        for index in self.next_entry..until {
+            if let Entry::Frame(frame) = &self.submission.entries[index]
+                && frame.header.shard_id() == shard
+                && frame.header.seq >= from
+            {
+                self.skipped.resize(self.submission.entries.len(), false);
+                self.skipped[index] = true;
+            }
+        }
+    }
+}

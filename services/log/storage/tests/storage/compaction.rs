@@ -1,0 +1,670 @@
+//! Tests trimming, compaction and file release across power cuts, with and without the index.
+//!
+//! Each shard has one retained lane, one quickly trimmed lane and occasional truncated frames. The power is cut at any
+//! disk operation. Afterwards, retained data reads back unchanged, lane ends and producer state are preserved, no
+//! truncated frame reappears, and every gap in the log is covered by a checkpoint.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use meridian_storage::index::{
+    FrameEffects, Index, MemoryKeyValue, MAX_RECENT_BATCHES, ProducerBatch, ProducerState, RecentBatch,
+    CompactionResult,
+};
+use meridian_storage::compaction::Compaction;
+use meridian_storage::{
+    Chain, Disk, DiskIdentity, DroppedRun, Entry, Frame, FrameHeader, FrameKind, StateRow, FrameLocation, PowerLoss,
+    Recovered, ReplayPoint, PendingReplayPoints, SimDisk, Volume, VolumeConfig, WriteError,
+};
+use meridian_types::{
+    Boot, ClusterUuid, DiskUuid, Hlc, Lane, LeaderEpoch, LogEpoch, NodeId, Offset, Origin, Partition,
+    ProducerEpoch, ProducerId, RegionId, Seq, ShardId, ShardNo, StreamId, TenantId, Timestamp,
+};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+const SHARDS: u16 = 2;
+const SEEDS: u64 = 100;
+const RESTARTS: u64 = 5;
+const RETAINED_STREAM: StreamId = StreamId(1);
+const TRIMMED_STREAM: StreamId = StreamId(2);
+const CONFIG: VolumeConfig =
+    VolumeConfig { file_bytes: 64 << 10, max_round_bytes: 32 << 10, spare_files: 0, reserve_bytes: 0 };
+
+#[derive(Default)]
+struct Coverage {
+    compacted: u64,
+    released: u64,
+    reused: usize,
+    without_index: u64,
+    partial_recoveries: u64,
+    frames_read: u64,
+}
+
+struct Harness {
+    seed: u64,
+    rng: StdRng,
+    disk: SimDisk,
+    kv: Arc<MemoryKeyValue>,
+    index: Index,
+    replay_points: PendingReplayPoints,
+    /// Every frame ever synced, in seq order.
+    logs: BTreeMap<ShardId, Vec<Frame>>,
+    /// Chain hashes of the truncated frames.
+    truncated: BTreeSet<[u8; 16]>,
+    coverage: Coverage,
+}
+
+#[test]
+fn retained_data_survives_compaction_and_power_cuts() {
+    let mut coverage = Coverage::default();
+    for seed in seeds() {
+        let mut harness = Harness::new(seed, std::mem::take(&mut coverage));
+        for _ in 0..RESTARTS {
+            harness.run_until_crash();
+            if harness.rng.random_bool(0.5) {
+                harness.index.flush().expect("a flush");
+            }
+            let losses = [PowerLoss::KeepNone, PowerLoss::KeepAll, PowerLoss::KeepRandom];
+            let loss = losses[harness.rng.random_range(0..3)];
+            harness.crash(Some(loss));
+        }
+        let mut volume = harness.recover();
+        harness.append(&mut volume).expect("append");
+        coverage = harness.coverage;
+    }
+    let Coverage { compacted: result, released, reused, without_index, partial_recoveries: files_skipped, frames_read } = coverage;
+    let counts = [result, released, reused as u64, without_index, files_skipped, frames_read];
+    assert!(std::env::var("MERIDIAN_SEED").is_ok() || counts.iter().all(|count| *count > SEEDS / 2), "{counts:?}");
+}
+
+/// Kills the process or cuts the power at each disk operation of compaction and release in turn.
+#[test]
+fn survives_crash_at_each_compaction_step() {
+    let seed = seeds().start;
+    for loss in [None, Some(PowerLoss::KeepNone), Some(PowerLoss::KeepRandom)] {
+        for step in 1.. {
+            let mut harness = Harness::new(seed, Coverage::default());
+            let mut volume = harness.recover();
+            for _ in 0..12 {
+                harness.append(&mut volume).expect("append");
+                harness.append_then_truncate(&mut volume).expect("append and truncate");
+            }
+            harness.trim(TRIMMED_STREAM, 20);
+            harness.disk.crash_at(harness.disk.ops() + step);
+            let result = harness.compact(&mut volume, 1);
+            if !harness.disk.crashed() {
+                assert!(
+                    result.is_ok() && harness.coverage.released > 1 && step > 10,
+                    "{result:?}, {step} steps"
+                );
+                break;
+            }
+            drop(volume);
+            harness.crash(loss);
+            let mut volume = harness.recover();
+            harness.append(&mut volume).expect("append");
+            harness.compact(&mut volume, 1).expect("compact");
+            drop(volume);
+            harness.crash(loss);
+            harness.recover();
+        }
+    }
+}
+
+/// A volume that is trimmed and compacted continuously does not grow.
+#[test]
+fn compaction_bounds_volume_size() {
+    let mut harness = Harness::new(7, Coverage::default());
+    let mut volume = harness.recover();
+    for round in 0..3_000 {
+        harness.append(&mut volume).expect("append");
+        if round % 20 == 0 {
+            harness.trim(TRIMMED_STREAM, 20);
+            harness.compact(&mut volume, 1).expect("compact");
+        }
+    }
+    let live: u64 =
+        shards().flat_map(|shard| harness.live_frames(shard)).map(|frame| frame.encoded_len() as u64).sum();
+    let stored_bytes = volume.reader().stored_bytes();
+    // Rounds are padded to blocks; the frames are small here.
+    assert!(stored_bytes < 3 * live + 8 * CONFIG.file_bytes, "{stored_bytes} bytes hold {live}");
+}
+
+/// A replica removed from its set may hold frames that are never applied. Once truncated, they do not pin a file.
+#[test]
+fn truncated_frames_do_not_pin_file() {
+    let mut harness = Harness::new(7, Coverage::default());
+    let mut volume = harness.recover();
+    let frame = next_frame(removed_shard(), &[], &mut harness.rng);
+    volume.write_round(&[Entry::Frame(frame)]).expect("write round");
+    let (file, _) = volume.reader().end();
+    while volume.reader().end().0 == file {
+        harness.append(&mut volume).expect("append");
+    }
+    harness.trim(TRIMMED_STREAM, 0);
+    harness.compact(&mut volume, 1).expect("compact");
+    assert_eq!(harness.coverage.released, 0, "it may yet be committed");
+    volume.write_round(&[Entry::Truncation { shard: removed_shard(), from: Seq(1) }]).expect("write truncation");
+    harness.compact(&mut volume, 1).expect("compact");
+    assert_eq!(harness.coverage.released, 1);
+    drop(volume);
+    assert!(harness.recover().log_ends().get(&removed_shard()).is_none_or(|end| *end == Seq::ZERO));
+}
+
+/// Earlier replay points wait for truncated frames that are never applied, but must not block later points.
+#[test]
+fn truncated_frames_do_not_block_replay_points() {
+    for files in [1, 300] {
+        let mut harness = Harness::new(7, Coverage::default());
+        let mut volume = harness.open(None).0;
+        let frame = next_frame(removed_shard(), &[], &mut harness.rng);
+        volume.write_round(&[Entry::Frame(frame)]).expect("write round");
+        for _ in 0..files {
+            volume.release(&[], &[]).expect("roll to a new file");
+        }
+        let replay_points = volume.replay_points();
+        replay_points.save_to(&harness.index, false).expect("an index");
+        let files_skipped = |harness: &Harness| {
+            let saved_point = ReplayPoint::load(&harness.index).expect("an index");
+            harness.open(saved_point.as_ref()).1.files_skipped
+        };
+        assert_eq!(files_skipped(&harness), 0, "it may yet be committed");
+        volume.write_round(&[Entry::Truncation { shard: removed_shard(), from: Seq(1) }]).expect("write truncation");
+        volume.release(&[], &[]).expect("roll to a new file");
+        replay_points.save_to(&harness.index, false).expect("an index");
+        assert_eq!(files_skipped(&harness), files + 1);
+        assert_eq!(replay_points.pending_count(), 0, "those before it are of no use any more");
+    }
+}
+
+/// A recovery that starts after a truncation still knows of it: the truncated frames pin no file, and do not reappear
+/// when the record's file is released.
+#[test]
+fn truncation_survives_restart_at_replay_point() {
+    let mut harness = Harness::new(7, Coverage::default());
+    let mut volume = harness.open(None).0;
+    let frame = next_frame(removed_shard(), &[], &mut harness.rng);
+    volume.write_round(&[Entry::Frame(frame)]).expect("write round");
+    let (frame_file, _) = volume.reader().end();
+    volume.release(&[], &[]).expect("roll to a new file");
+    let (truncation_file, _) = volume.reader().end();
+    volume.write_round(&[Entry::Truncation { shard: removed_shard(), from: Seq(1) }]).expect("write truncation");
+    drop(volume);
+
+    let (mut volume, _) = harness.open(None);
+    volume.release(&[], &[]).expect("roll to a new file");
+    volume.replay_points().save_to(&harness.index, false).expect("an index");
+    drop(volume);
+
+    let saved_point = ReplayPoint::load(&harness.index).expect("an index");
+    let (mut volume, recovered) = harness.open(saved_point.as_ref());
+    assert_eq!(recovered.files_skipped, 2);
+    let reader = volume.reader();
+    let compaction = |file, ends: &BTreeMap<ShardId, Seq>| {
+        let scanned = reader.scan(file).expect("scan file").expect("a file");
+        Compaction::plan(&scanned, ends, &harness.index, &reader).expect("plan compaction")
+    };
+    assert!(compaction(frame_file, &BTreeMap::new()).is_none(), "a writer that has ended knows of no log");
+    assert!(compaction(frame_file, &volume.log_ends()).is_some(), "it is held for ever");
+    let last_round = compaction(truncation_file, &volume.log_ends()).expect("records alone").last_round();
+    let released = volume.release(&[(truncation_file, last_round)], &[]).expect("release file");
+    assert_eq!(released, [truncation_file]);
+    volume.recycle(truncation_file).expect("recycle file");
+    drop(volume);
+    let (_, recovered) = harness.open(None);
+    assert!(recovered.damage.is_empty() && recovered.shards[&removed_shard()].frames.is_empty(), "{recovered:?}");
+}
+
+/// A checkpoint may cover a released frame and the next one, whose file still exists. That frame does not chain to the
+/// truncated frame before it, which is not damage.
+#[test]
+fn checkpoint_may_cover_frame_still_on_disk() {
+    let mut harness = Harness::new(7, Coverage::default());
+    let mut volume = harness.open(None).0;
+    let uncommitted = next_frame(removed_shard(), &[], &mut harness.rng);
+    let first = next_frame(removed_shard(), &[], &mut harness.rng);
+    let second = next_frame(removed_shard(), std::slice::from_ref(&first), &mut harness.rng);
+    let mut checkpoint = DroppedRun::new(&first.header, Timestamp(1));
+    checkpoint.add(&second.header, Timestamp(1));
+
+    volume.write_round(&[Entry::Frame(uncommitted)]).expect("write round");
+    volume.release(&[], &[]).expect("roll to a new file");
+    let (truncation_file, _) = volume.reader().end();
+    let truncation = Entry::Truncation { shard: removed_shard(), from: Seq(1) };
+    volume.write_round(&[truncation, Entry::Frame(first)]).expect("write truncation");
+    volume.release(&[], &[]).expect("roll to a new file");
+    let last_round = volume.next_round() - 1;
+    let result = [Entry::Frame(second), Entry::Moved(checkpoint.frame())];
+    let locations = volume.write_round(&result).expect("write round");
+    assert_eq!(volume.release(&[(truncation_file, last_round)], &[]).expect("release file"), [truncation_file]);
+    volume.recycle(truncation_file).expect("recycle file");
+    drop(volume);
+
+    let (_, recovered) = harness.open(None);
+    let recovered_shard = &recovered.shards[&removed_shard()];
+    assert!(recovered.damage.is_empty() && recovered_shard.missing.is_empty(), "{recovered:?}");
+    assert_eq!((recovered_shard.unsure_from, recovered_shard.end), (None, Seq(2)));
+    assert_eq!(recovered_shard.frames, [(Seq(1), locations[1].expect("a place"))], "the checkpoint alone");
+}
+
+/// Returns a shard whose local replica was removed from its set.
+fn removed_shard() -> ShardId {
+    ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(SHARDS) }
+}
+
+fn seeds() -> std::ops::Range<u64> {
+    let single_seed = std::env::var("MERIDIAN_SEED").ok().and_then(|seed| seed.parse().ok());
+    single_seed.map_or(0..SEEDS, |seed: u64| seed..seed + 1)
+}
+
+fn shards() -> impl Iterator<Item = ShardId> {
+    (0..SHARDS).map(|no| ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(no) })
+}
+
+fn lane(shard: ShardId, stream: StreamId) -> Lane {
+    Lane { stream, partition: Partition(u32::from(shard.no.0)), origin: shard.origin }
+}
+
+impl Harness {
+    fn new(seed: u64, coverage: Coverage) -> Self {
+        let disk = SimDisk::new(seed);
+        let (cluster, uuid) = (ClusterUuid::default(), DiskUuid::default());
+        DiskIdentity::format_with(&disk, cluster, NodeId(1), uuid, [7; 16]).expect("format disk");
+        let kv = Arc::new(MemoryKeyValue::new());
+        let index = Index::open(kv.clone()).expect("create index");
+        let (rng, replay_points) = (StdRng::seed_from_u64(seed), PendingReplayPoints::default());
+        let (logs, truncated) = Default::default();
+        Self { seed, rng, disk, kv, index, replay_points, logs, truncated, coverage }
+    }
+
+    /// Opens the volume without the replay that a shard does at startup.
+    fn open(&self, replay_point: Option<&ReplayPoint>) -> (Volume, Recovered) {
+        let disk = Arc::new(self.disk.clone());
+        Volume::open_at(disk, CONFIG, replay_point, &|_| Seq::ZERO).expect("open volume")
+    }
+
+    fn run_until_crash(&mut self) {
+        let mut volume = self.recover();
+        self.disk.crash_at(self.disk.ops() + self.rng.random_range(20..250));
+        loop {
+            if self.append(&mut volume).is_err() {
+                return;
+            }
+            if self.rng.random_bool(0.2) && self.append_then_truncate(&mut volume).is_err() {
+                return;
+            }
+            if self.rng.random_bool(0.3) {
+                let retained_events = self.rng.random_range(0..10);
+                self.trim(TRIMMED_STREAM, retained_events);
+            }
+            if self.rng.random_bool(0.2) {
+                self.replay_points.save_to(&self.index, false).expect("save replay point");
+                self.index.flush().expect("a flush");
+            }
+            if self.rng.random_bool(0.3) && self.compact(&mut volume, 0).is_err() {
+                return;
+            }
+        }
+    }
+
+    fn append(&mut self, volume: &mut Volume) -> Result<(), WriteError> {
+        self.append_to(volume, shards())
+    }
+
+    /// Writes uncommitted frames, then frames of other shards, and then truncates the uncommitted ones.
+    fn append_then_truncate(&mut self, volume: &mut Volume) -> Result<(), WriteError> {
+        let shard_ids: Vec<ShardId> = shards().collect();
+        let index = self.rng.random_range(0..shard_ids.len());
+        let mut log = self.logs.get(&shard_ids[index]).cloned().unwrap_or_default();
+        let from = log.last().map_or(Seq(1), |last| last.header.seq.next());
+        let before = log.len();
+        for _ in 0..self.rng.random_range(1..6) {
+            log.push(next_frame(shard_ids[index], &log, &mut self.rng));
+        }
+        let entries: Vec<Entry> = log.drain(before..).map(Entry::Frame).collect();
+        volume.write_round(&entries)?;
+        for _ in 0..self.rng.random_range(0..8) {
+            self.append_to(volume, shard_ids.iter().copied().filter(|shard| *shard != shard_ids[index]))?;
+        }
+        volume.write_round(&[Entry::Truncation { shard: shard_ids[index], from }])?;
+        self.truncated.extend(entries.iter().filter_map(|entry| match entry {
+            Entry::Frame(frame) => Some(frame.header.chain.0),
+            _ => None,
+        }));
+        Ok(())
+    }
+
+    fn append_to(
+        &mut self,
+        volume: &mut Volume,
+        shards: impl Iterator<Item = ShardId>,
+    ) -> Result<(), WriteError> {
+        let mut entries = Vec::new();
+        for shard in shards {
+            let log = self.logs.entry(shard).or_default();
+            for _ in 0..self.rng.random_range(0..5) {
+                let frame = next_frame(shard, log, &mut self.rng);
+                log.push(frame.clone());
+                entries.push(Entry::Frame(frame));
+            }
+            if self.rng.random_bool(0.05) {
+                let (epoch, boot) = (LeaderEpoch(self.rng.random()), Boot(1));
+                entries.push(Entry::Promise(meridian_storage::Promise { shard, epoch, boot }));
+            }
+        }
+        match volume.write_round(&entries) {
+            Ok(locations) => {
+                for (entry, location) in entries.iter().zip(locations) {
+                    if let (Entry::Frame(frame), Some(location)) = (entry, location) {
+                        self.apply_frame(frame, location);
+                    }
+                }
+                Ok(())
+            }
+            Err(error) => {
+                for entry in entries.iter().rev() {
+                    if let Entry::Frame(frame) = entry {
+                        self.logs.entry(frame.header.shard_id()).or_default().pop();
+                    }
+                }
+                Err(error)
+            }
+        }
+    }
+
+    fn apply_frame(&mut self, frame: &Frame, location: FrameLocation) {
+        self.index.apply(frame.header.shard_id(), &[effects(frame, location)]).expect("apply frame");
+    }
+
+    /// Trims a stream's lanes down to their newest events.
+    fn trim(&mut self, stream: StreamId, retained_events: u64) {
+        for shard in shards() {
+            let lane = lane(shard, stream);
+            let Some(state) = self.index.lane(lane).expect("a lane") else { continue };
+            let before = Offset(state.end.0.saturating_sub(retained_events));
+            while self.index.trim(lane, before, Timestamp(1)).expect("a trim").has_more {}
+        }
+    }
+
+    /// Compacts and releases the files with the most dead bytes.
+    fn compact(&mut self, volume: &mut Volume, min_files: u64) -> Result<(), WriteError> {
+        let reader = volume.reader();
+        let (last, _) = reader.end();
+        self.index.flush().expect("a flush");
+        let mut dead: Vec<_> = self.index.dead_bytes_by_file().into_iter().filter(|(file, _)| *file < last).collect();
+        dead.sort_by_key(|(_, dead)| std::cmp::Reverse(dead.bytes));
+        let mut compacted_files = Vec::new();
+        for (file, _) in dead.into_iter().take(if min_files > 0 { 100 } else { 2 }) {
+            let Some(scanned) = reader.scan(file).ok().flatten() else { continue };
+            let compaction =
+                Compaction::plan(&scanned, &volume.log_ends(), &self.index, &reader).expect("plan compaction");
+            let Some(mut compaction) = compaction else { continue };
+            let last_round = compaction.last_round();
+            while let Some(step) = compaction.next_step(&reader, 8 << 10).expect("read compaction step") {
+                let locations = volume.write_round(&step.entries)?;
+                let shard = step.shard;
+                self.index.apply_compaction(shard, &step.into_result(&locations), Timestamp(1)).expect("an index");
+            }
+            self.coverage.compacted += 1;
+            compacted_files.push((file, last_round));
+        }
+        if compacted_files.is_empty() {
+            return Ok(());
+        }
+        self.replay_points.save_to(&self.index, false).expect("save replay point");
+        self.index.flush().expect("a flush");
+        let applied: Vec<_> =
+            self.index.shards().expect("marks").into_iter().map(|(id, mark)| (id, mark.seq)).collect();
+        let released = volume.release(&compacted_files, &applied)?;
+        self.coverage.released += released.len() as u64;
+        if self.rng.random_bool(0.7) {
+            self.replay_points.save_to(&self.index, false).expect("save replay point");
+            self.index.flush().expect("a flush");
+        }
+        for file in released {
+            volume.recycle(file).map_err(WriteError::Fatal)?;
+            self.index.remove_file(file).expect("an index");
+        }
+        let names = self.disk.list().map_err(WriteError::Fatal)?;
+        self.coverage.reused += names.iter().filter(|name| name.ends_with("-used")).count();
+        Ok(())
+    }
+
+    /// Cuts the power with the given data loss, or only kills the process if `loss` is `None`.
+    fn crash(&mut self, loss: Option<PowerLoss>) {
+        match loss {
+            Some(loss) => self.disk.lose_power(loss),
+            None => self.disk.kill(),
+        }
+        self.kv.crash();
+        self.index = Index::open(self.kv.clone()).expect("reopen index after crash");
+    }
+
+    fn recover(&mut self) -> Volume {
+        let seed = self.seed;
+        let index_is_lost = self.rng.random_bool(0.2);
+        if index_is_lost {
+            self.kv = Arc::new(MemoryKeyValue::new());
+            self.index = Index::open(self.kv.clone()).expect("create index");
+            self.coverage.without_index += 1;
+        }
+        let applied = |shard| self.index.applied(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
+        let replay_point = ReplayPoint::load(&self.index).expect("an index");
+        let opened = Volume::open_at(Arc::new(self.disk.clone()), CONFIG, replay_point.as_ref(), &applied);
+        let (volume, recovered) = opened.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        self.coverage.partial_recoveries += u64::from(recovered.files_skipped > 0);
+        assert!(recovered.damage.is_empty(), "seed {seed}: {:?}", recovered.damage);
+        self.replay_points = volume.replay_points();
+        for (shard, recovered_shard) in &recovered.shards {
+            assert!(
+                recovered_shard.unsure_from.is_none() && recovered_shard.missing.is_empty(),
+                "seed {seed}: {shard}: {recovered_shard:?}"
+            );
+        }
+        let reader = volume.reader();
+        self.replay(&recovered, &volume);
+        for shard in shards() {
+            let log = self.logs.entry(shard).or_default();
+            let mark = self.index.applied(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
+            // A round in flight at the power cut may have survived, although the model treats it as lost.
+            assert!(mark.0 >= log.len() as u64, "seed {seed}: {shard} has {mark} of {}", log.len());
+            let mut next = Seq(1);
+            for (first, location) in self.index.locations(shard, Seq(1), usize::MAX).expect("places") {
+                assert_eq!(first, next, "seed {seed}: {shard} has a hole");
+                let frame = reader.read_expecting(location, shard, first);
+                let frame = frame.unwrap_or_else(|error| panic!("seed {seed}: {shard} {first}: {error}"));
+                if frame.header.kind != FrameKind::Checkpoint {
+                    match log.get(first.0 as usize - 1) {
+                        Some(written) => assert_eq!(frame, *written, "seed {seed}: {shard} {first}"),
+                        None => {
+                            let reappeared = self.truncated.contains(&frame.header.chain.0);
+                            assert!(!reappeared, "seed {seed}: {shard} {first} was truncated");
+                            log.push(frame.clone());
+                        }
+                    }
+                }
+                next = frame.header.last_seq().next();
+                self.coverage.frames_read += 1;
+            }
+            assert_eq!(next, mark.next(), "seed {seed}: {shard}");
+            let rows = self.index.state_rows(shard, &[], None, usize::MAX).expect("rows");
+            assert_eq!(rows, expected_state_rows(log), "seed {seed}: {shard}");
+            for stream in [RETAINED_STREAM, TRIMMED_STREAM] {
+                let written: Vec<_> = log.iter().filter(|frame| frame.header.stream == stream).collect();
+                let end = written.last().map_or(Offset::ZERO, |frame| frame.header.next_offset());
+                let state = self.index.lane(lane(shard, stream)).expect("a lane");
+                assert_eq!(
+                    state.map_or(Offset::ZERO, |state| state.end),
+                    end,
+                    "seed {seed}: {shard} {stream}"
+                );
+                let producers = self.index.producers_of(lane(shard, stream), ProducerId(0), usize::MAX);
+                assert_eq!(
+                    producers.expect("producers"),
+                    expected_producers(&written),
+                    "seed {seed}: {shard} {stream}"
+                );
+                let start =
+                    if stream == RETAINED_STREAM { Offset::ZERO } else { state.map_or(end, |state| state.start) };
+                assert!(
+                    stream == TRIMMED_STREAM || state.is_none_or(|state| state.start == start),
+                    "seed {seed}: {shard}"
+                );
+                let retained = written.iter().filter(|frame| frame.header.next_offset() > start);
+                let indexed = self.index.read_lane(lane(shard, stream), start, usize::MAX).expect("a lane");
+                assert!(
+                    retained.map(|frame| frame.header.seq).eq(indexed.iter().map(|frame| frame.seq)),
+                    "seed {seed}: {shard} {stream}"
+                );
+                for located in indexed {
+                    let frame = reader.read_expecting(located.location, shard, located.seq);
+                    assert!(frame.is_ok(), "seed {seed}: {shard} {stream} {frame:?}");
+                }
+            }
+        }
+        volume
+    }
+
+    /// Replays the recovered frames into the index, as a shard does at startup.
+    fn replay(&self, recovered: &Recovered, volume: &Volume) {
+        let reader = volume.reader();
+        for (&shard, recovered_shard) in &recovered.shards {
+            for &(seq, location) in &recovered_shard.moved {
+                let indexed_location = self.index.location(shard, seq).expect("a place");
+                let frame = reader.read_expecting(location, shard, seq).expect("read rewritten frame");
+                let Some(indexed_location) = indexed_location.filter(|indexed_location| *indexed_location != location) else { continue };
+                if frame.header.kind == FrameKind::Checkpoint {
+                    let dropped = vec![(DroppedRun::from_checkpoint(&frame).expect("a checkpoint"), location)];
+                    let result = CompactionResult { file: indexed_location.file, dropped, ..CompactionResult::default() };
+                    self.index.apply_compaction(shard, &result, Timestamp(1)).expect("an index");
+                } else {
+                    self.index.relocate(shard, &[(frame.header, location)]).expect("an index");
+                }
+            }
+            for &(seq, location) in &recovered_shard.frames {
+                let frame = reader.read_expecting(location, shard, seq).expect("read recovered frame");
+                if frame.header.kind == FrameKind::Checkpoint {
+                    self.index
+                        .skip(shard, &DroppedRun::from_checkpoint(&frame).expect("a checkpoint"), location)
+                        .expect("skip dropped range");
+                } else {
+                    let run = [effects(&frame, location)];
+                    self.index
+                        .apply(shard, &run)
+                        .unwrap_or_else(|error| panic!("seed {}: {error}", self.seed));
+                }
+            }
+        }
+    }
+
+    fn live_frames(&self, shard: ShardId) -> Vec<&Frame> {
+        let start =
+            |frame: &Frame| self.index.lane(frame.header.lane()).expect("a lane").expect("a lane").start;
+        let events = self.logs[&shard].iter().filter(|frame| frame.header.kind == FrameKind::Events);
+        events.filter(|frame| frame.header.next_offset() > start(frame)).collect()
+    }
+}
+
+/// Computes a log's state rows: the last value of each key, unless it was purged.
+fn expected_state_rows(log: &[Frame]) -> Vec<StateRow> {
+    let mut last: BTreeMap<Bytes, (Seq, Bytes)> = BTreeMap::new();
+    for frame in log.iter().filter(|frame| frame.header.kind == FrameKind::CursorCommit) {
+        for row in StateRow::decode_all(&frame.payload).expect("rows") {
+            if let Some(through) = row.purges_through() {
+                last.retain(|_, (seq, _)| *seq > through);
+            }
+            last.insert(row.key, (frame.header.seq, row.value));
+        }
+    }
+    last.into_iter().map(|(key, (_, value))| StateRow { key, value }).collect()
+}
+
+/// Builds a frame with random state rows.
+fn cursor_commit_frame(fields: FrameHeader, chain: Chain, rng: &mut StdRng) -> Frame {
+    let fields = FrameHeader {
+        kind: FrameKind::CursorCommit,
+        stream: StreamId(0),
+        partition: Partition(0),
+        base_offset: Offset::ZERO,
+        events: 0,
+        ..fields
+    };
+    let mut rows: Vec<StateRow> = (0..rng.random_range(0..4))
+        .map(|_| StateRow {
+            key: vec![rng.random_range(0..9)].into(),
+            value: vec![rng.random(); rng.random_range(0..3) * 40].into(),
+        })
+        .collect();
+    if rows.len() == 3 {
+        rows.push(StateRow::purge_marker(Seq(fields.seq.0 / 2)));
+    }
+    Frame::build(fields, chain, StateRow::encode_all(&rows))
+}
+
+/// Builds a random next frame; few of them go to the retained lane.
+fn next_frame(shard: ShardId, log: &[Frame], rng: &mut StdRng) -> Frame {
+    let last = log.last().map(|last| last.header);
+    let stream = if rng.random_bool(0.1) { RETAINED_STREAM } else { TRIMMED_STREAM };
+    let end = log.iter().rev().find(|frame| frame.header.stream == stream);
+    let fields = FrameHeader {
+        kind: FrameKind::Events,
+        origin: shard.origin,
+        shard: shard.no,
+        seq: last.map_or(Seq(1), |last| last.seq.next()),
+        log_epoch: LogEpoch(1),
+        hlc: last.map_or(Hlc(1), |last| Hlc(last.hlc.0 + rng.random_range(1..9))),
+        tenant: TenantId::DEFAULT,
+        stream,
+        partition: Partition(u32::from(shard.no.0)),
+        base_offset: end.map_or(Offset::ZERO, |frame| frame.header.next_offset()),
+        events: rng.random_range(1..9),
+        payload_len: 0,
+        payload_crc: 0,
+        chain: Chain::GENESIS,
+    };
+    let chain = last.map_or(Chain::GENESIS, |last| last.chain);
+    if rng.random_bool(0.1) {
+        return cursor_commit_frame(fields, chain, rng);
+    }
+    let payload = vec![rng.random(); rng.random_range(0..3_000)];
+    Frame::build(fields, chain, Bytes::from(payload))
+}
+
+fn effects(frame: &Frame, location: FrameLocation) -> FrameEffects {
+    let header = frame.header;
+    let state_rows = (header.kind == FrameKind::CursorCommit).then(|| frame.payload.clone());
+    let producer = Some(producer_of(&header));
+    FrameEffects { transaction: None, header, location, producer, max_timestamp: Timestamp(header.seq.0), state_rows }
+}
+
+/// Assigns a producer: one publishes throughout with occasional new epochs, and the others publish a few batches each.
+fn producer_of(header: &FrameHeader) -> ProducerBatch {
+    let seq = header.seq.0;
+    let (id, epoch) = if seq.is_multiple_of(3) { (0, seq / 50) } else { (1 + seq / 40, 0) };
+    let sequence = seq as i32;
+    ProducerBatch {
+        id: ProducerId(id as i64),
+        epoch: ProducerEpoch(epoch as i16),
+        first_sequence: sequence,
+        last_sequence: sequence,
+    }
+}
+
+/// Computes the producer state that results from every frame written to a lane.
+fn expected_producers(written: &[&Frame]) -> Vec<(ProducerId, ProducerState)> {
+    let mut producers: BTreeMap<ProducerId, ProducerState> = BTreeMap::new();
+    for Frame { header, .. } in written {
+        let ProducerBatch { id, epoch, first_sequence, last_sequence } = producer_of(header);
+        let state = producers.entry(id).or_insert(ProducerState { epoch, batches: Vec::new() });
+        if epoch > state.epoch {
+            *state = ProducerState { epoch, batches: Vec::new() };
+        }
+        let FrameHeader { base_offset, seq, hlc, .. } = *header;
+        state.batches.push(RecentBatch { first_sequence, last_sequence, base_offset, seq, hlc });
+        let old = state.batches.len().saturating_sub(MAX_RECENT_BATCHES);
+        state.batches.drain(..old);
+    }
+    producers.into_iter().collect()
+}

@@ -1,0 +1,246 @@
+//! Implements the Kafka listener's backend traits for a node.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use meridian_access::{Proof, Signature};
+use meridian_kafka::{
+    Broker, Backend, Caller, Extent, Direction, ReadResult, StreamNames, Peer, PublishRequest, PublishResult, Credentials, ViewKey, StreamView,
+    ReadRequest, ClusterInfo,
+};
+use meridian_metadata::catalog::StreamRow;
+use meridian_sessions::{FetchedLane, ProtocolSession, LaneExtent, LaneFetch, Traffic};
+use meridian_types::{Lane, NodeId, Offset, StreamId, TenantName, Timestamp};
+use meridian_wire::{ApiError, Rpc, v1};
+
+use super::BackendParts;
+use super::view_cache::{ViewCache, writers};
+use crate::config::HostPort;
+
+/// The Kafka listener's interface to the node. Clones share state.
+#[derive(Clone)]
+pub(crate) struct NodeBackend(Arc<(BackendParts, ViewCache)>);
+
+impl NodeBackend {
+    pub fn new(parts: BackendParts) -> Self {
+        Self(Arc::new((parts, ViewCache::default())))
+    }
+}
+
+impl Backend for NodeBackend {
+    type Caller = NodeCaller;
+
+    fn authenticate(&self, peer: &Peer, credentials: Credentials) -> Result<NodeCaller, ApiError> {
+        let key = match &credentials {
+            Credentials::Anonymous => None,
+            Credentials::ApiKey(key) => Some(key.as_str()),
+        };
+        let certificate = peer.certificate.as_deref();
+        match self.0.0.sessions.authenticate(peer.address, certificate, key) {
+            Ok(session) => Ok(NodeCaller { backend: self.clone(), session }),
+            // The gateway's message refers to gRPC metadata, which Kafka clients do not have.
+            Err(error) if key.or(certificate).is_none() => {
+                let message = "authentication is required: set sasl.mechanism to PLAIN and use an API key as the \
+                 password, or present a client certificate if the listener uses TLS";
+                Err(ApiError::new(error.reason, message))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    fn authenticate_scram(&self, peer: &Peer, proof: &Proof) -> Result<(NodeCaller, Signature), ApiError> {
+        let (session, signature) = self.0.0.sessions.authenticate_scram(peer.address, proof)?;
+        Ok((NodeCaller { backend: self.clone(), session }, signature))
+    }
+}
+
+/// The backend as seen by one authenticated client.
+#[derive(Clone)]
+pub(crate) struct NodeCaller {
+    backend: NodeBackend,
+    session: ProtocolSession,
+}
+
+impl NodeCaller {
+    fn view(&self, row: &Arc<StreamRow>) -> Arc<StreamView> {
+        let (parts, views) = &*self.backend.0;
+        views.get(parts, row)
+    }
+
+    fn brokers(&self) -> Vec<Broker> {
+        let addresses = self.backend.0.0.region.kafka_addresses().into_iter();
+        let broker = |(node, address): (NodeId, String)| {
+            let HostPort { host, port } = address.parse().ok()?;
+            Some(Broker { node, host, port })
+        };
+        addresses.filter_map(broker).collect()
+    }
+}
+
+const fn to_traffic(flow: Direction) -> Traffic {
+    match flow {
+        Direction::Produce => Traffic::Ingress,
+        Direction::Fetch => Traffic::Egress,
+    }
+}
+
+impl Caller for NodeCaller {
+    fn check_credentials(&self) -> Result<(), ApiError> {
+        self.session.check_credentials()
+    }
+
+    fn tenant(&self) -> Result<TenantName, ApiError> {
+        self.session.tenant()
+    }
+
+    fn cluster_info(&self) -> ClusterInfo {
+        let BackendParts { local_node, catalog, auto_create_topics, max_transaction_timeout_ms, .. } = &self.backend.0.0;
+        ClusterInfo {
+            // Each region appears to Kafka clients as a separate cluster.
+            cluster_id: format!("{}.{}", local_node.cluster, local_node.region),
+            local_node: local_node.node,
+            brokers: self.brokers(),
+            region: local_node.region.clone(),
+            regions: catalog.state().regions().map(|region| region.name.clone()).collect(),
+            auto_create_topics: *auto_create_topics,
+            max_transaction_timeout_ms: *max_transaction_timeout_ms,
+        }
+    }
+
+    async fn call<R: Rpc>(&self, request: R) -> Result<R::Response, ApiError> {
+        self.session.call(R::PATH, request).await
+    }
+
+    fn streams(&self) -> Vec<Arc<StreamView>> {
+        let (parts, views) = &*self.backend.0;
+        views.get_all(parts, &self.session.streams())
+    }
+
+    fn stream_names(&self) -> StreamNames {
+        let other_regions = writers(&self.backend.0.0).into_iter().skip(1).map(|writer| writer.region);
+        let streams = self.session.streams().iter().map(|row| row.name.clone()).collect();
+        StreamNames { streams, other_regions: other_regions.collect() }
+    }
+
+    fn view_key(&self) -> ViewKey {
+        let principal = self.session.principal().map(ToString::to_string).unwrap_or_default();
+        ViewKey { principal, revision: self.backend.0.0.catalog.state().revision() }
+    }
+
+    fn cached_stream(&self, name: &str) -> Option<Arc<StreamView>> {
+        self.session.visible_stream(name).map(|row| self.view(&row))
+    }
+
+    fn cached_stream_by_id(&self, id: StreamId) -> Option<Arc<StreamView>> {
+        self.session.visible_stream_by_id(id).map(|row| self.view(&row))
+    }
+
+    async fn stream(&self, name: &str) -> Result<Arc<StreamView>, ApiError> {
+        self.session.stream(name).await.map(|row| self.view(&row))
+    }
+
+    fn local_stream(&self, name: &str) -> Result<Arc<StreamView>, ApiError> {
+        self.session.local_stream(name).map(|row| self.view(&row))
+    }
+
+    async fn publish(&self, batch: PublishRequest) -> Result<PublishResult, ApiError> {
+        let PublishRequest { stream, partition, batch, timeout, require_regions } = batch;
+        let base_offset = self.session.publish(stream.id, partition, batch, timeout, require_regions).await?;
+        let BackendParts { catalog, host, .. } = &self.backend.0.0;
+        let log_start =
+            catalog.state().trimmed_before(Lane { stream: stream.id, partition, origin: host.local_origin() });
+        Ok(PublishResult { base_offset, log_start })
+    }
+
+    fn can_publish(&self, stream: StreamId) -> bool {
+        self.session.may_publish(stream)
+    }
+
+    async fn transact(&self, request: v1::TransactionRequest) -> Result<v1::TransactionResponse, ApiError> {
+        Box::pin(self.session.transact(request)).await
+    }
+
+    async fn extents(
+        &self,
+        stream: &Arc<StreamView>,
+        since: Option<Timestamp>,
+    ) -> Result<Vec<Extent>, ApiError> {
+        let extents = self.session.extents(stream.id, since).await?.into_iter();
+        Ok(extents
+            .map(|LaneExtent { lane, start, end, stable, time_offset, bytes }| Extent {
+                lane,
+                start,
+                end,
+                stable,
+                offset_at_time: time_offset,
+                bytes,
+            })
+            .collect())
+    }
+
+    async fn offset_at(&self, lane: Lane, time: Option<Timestamp>) -> Result<Option<Offset>, ApiError> {
+        Box::pin(self.session.offset_at(lane, time)).await
+    }
+
+    async fn producers(&self, lane: Lane) -> Result<Vec<v1::LaneProducer>, ApiError> {
+        Box::pin(self.session.producers(lane)).await
+    }
+
+    async fn read(&self, requests: Vec<ReadRequest>) -> Vec<Result<ReadResult, ApiError>> {
+        let part = |ReadRequest { lane, from, max_bytes, read_committed }| LaneFetch { lane, from, bytes: max_bytes, only_stable: read_committed };
+        let parts: Vec<LaneFetch> = requests.into_iter().map(part).collect();
+        let convert = |FetchedLane { batches, start, end, stable, aborted, transactions, memory_permit }| ReadResult {
+            batches,
+            start,
+            end,
+            stable,
+            aborted,
+            transactions,
+            memory_guard: memory_permit,
+        };
+        self.session.read(&parts).await.into_iter().map(|read| read.map(convert)).collect()
+    }
+
+    async fn wait_for_events(&self, lanes: &[ReadRequest]) {
+        let lanes: Vec<Lane> = lanes.iter().map(|request| request.lane).collect();
+        self.session.wait_for_events(&lanes).await;
+    }
+
+    fn throttle(&self, flow: Direction) -> Duration {
+        self.session.throttle(to_traffic(flow))
+    }
+
+    async fn wait_for_quota(&self, flow: Direction) {
+        self.session.wait_for_quota(to_traffic(flow)).await;
+    }
+
+    fn egress_limit(&self) -> Option<u64> {
+        self.session.egress_limit()
+    }
+
+    fn record_egress(&self, stream: StreamId, bytes: u64) {
+        self.session.record_egress(stream, bytes);
+    }
+
+    fn stores_membership(&self) -> bool {
+        self.session.stores_membership()
+    }
+
+    async fn membership(
+        &self,
+        group: &str,
+        request: v1::KafkaMembershipRequest,
+    ) -> Result<v1::StoredKafkaMembership, ApiError> {
+        Box::pin(self.session.kafka_membership(group, request)).await
+    }
+
+    fn coordinator(&self, group: &str) -> Option<NodeId> {
+        let (coordinator, brokers) = (self.session.coordinator(group)?, self.brokers());
+        if brokers.iter().any(|broker| broker.node == coordinator) {
+            return Some(coordinator);
+        }
+        // The coordinator has no Kafka listener. Any broker can stand in, provided that all nodes choose the same one.
+        let hash = group.bytes().fold(0, |hash: usize, byte| hash.wrapping_mul(31).wrapping_add(byte.into()));
+        brokers.get(hash.checked_rem(brokers.len())?).map(|broker| broker.node)
+    }
+}

@@ -1,0 +1,125 @@
+//! Provides the gateway with information about the node's process, configuration and disk.
+
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use meridian_overview::DiskUsage;
+use meridian_reads::node_info::NodeInfo;
+use meridian_transport::metrics::Metrics;
+use meridian_types::Timestamp;
+use meridian_wire::v1;
+use nix::sys::statvfs::statvfs;
+
+use super::admin::metrics_text;
+use super::{Node, ServingSlot, usage_reports};
+use crate::disk_syncs::DiskSyncs;
+use crate::data_dir::Layout;
+use crate::tls::NodeTls;
+use crate::{machine_memory, process, recent_warnings};
+
+/// The unit of `st_blocks`, regardless of the file system's block size.
+const STAT_BLOCK_BYTES: u64 = 512;
+
+/// Implements [`NodeInfo`] for this node.
+pub(super) struct LocalNodeInfo {
+    started_at: Timestamp,
+    configuration: String,
+    data_dir: PathBuf,
+    index_dir: PathBuf,
+    serving: ServingSlot,
+    metrics: Arc<Metrics>,
+    tls: NodeTls,
+    disk_syncs: Arc<DiskSyncs>,
+}
+
+impl LocalNodeInfo {
+    pub fn new(node: &Node, serving: &ServingSlot) -> Self {
+        let Layout { root: data_dir, index: index_dir, .. } = Layout::from_config(&node.config);
+        let configuration = node.config.effective_toml();
+        Self {
+            started_at: node.started_at,
+            configuration: configuration
+                .unwrap_or_else(|error| format!("# cannot display the configuration: {error}\n")),
+            data_dir,
+            index_dir,
+            serving: serving.clone(),
+            metrics: node.metrics.clone(),
+            tls: node.tls.clone(),
+            disk_syncs: node.disk_syncs.clone(),
+        }
+    }
+
+    /// Probes the disk's sync latency if there are too few samples.
+    async fn measure_disk(&self) {
+        let (syncs, data) = (self.disk_syncs.clone(), self.data_dir.clone());
+        let measured = tokio::task::spawn_blocking(move || syncs.measure(&data)).await;
+        if let Ok(Err(error)) = measured {
+            tracing::debug!(%error, "failed to measure disk sync latency");
+        }
+    }
+}
+
+impl NodeInfo for LocalNodeInfo {
+    fn started_at(&self) -> Timestamp {
+        self.started_at
+    }
+
+    fn configuration(&self) -> String {
+        self.configuration.clone()
+    }
+
+    fn metrics(&self) -> BoxFuture<'_, String> {
+        metrics_text(&self.serving, &self.metrics, &self.tls, &self.data_dir).boxed()
+    }
+
+    fn condition(&self, measure: bool) -> BoxFuture<'_, v1::NodeCondition> {
+        async move {
+            if measure {
+                self.measure_disk().await;
+            }
+            let bound = u64::try_from(self.metrics.memory_bound_bytes.get()).ok();
+            v1::NodeCondition {
+                disk_syncs: self.disk_syncs.summary(),
+                open_files: process::open_files(),
+                most_open_files: process::max_open_files(),
+                memory_bound_bytes: bound.filter(|bytes| *bytes > 0),
+                memory_bytes: machine_memory::available(),
+                certificates: self.tls.certificates(),
+                ..v1::NodeCondition::default()
+            }
+        }
+        .boxed()
+    }
+
+    fn recent_warnings(&self, limit: usize) -> Vec<v1::LogLine> {
+        recent_warnings::last(limit)
+    }
+
+    fn disk_usage(&self) -> io::Result<DiskUsage> {
+        let stats = statvfs(&self.data_dir)?;
+        let block = stats.fragment_size();
+        Ok(DiskUsage {
+            size: stats.blocks().saturating_mul(block),
+            free: stats.blocks_available().saturating_mul(block),
+            index: disk_usage(&self.index_dir)?,
+        })
+    }
+
+    fn saved_reports(&self) -> io::Result<Vec<u8>> {
+        usage_reports::load(&self.data_dir)
+    }
+
+    fn save_reports(&self, reports: &[u8]) -> io::Result<()> {
+        usage_reports::save(&self.data_dir, reports)
+    }
+}
+
+/// Disk space used by the files in `dir`. Files deleted during the scan are skipped.
+fn disk_usage(dir: &Path) -> io::Result<u64> {
+    let files = std::fs::read_dir(dir)?.filter_map(|file| file.ok()?.metadata().ok());
+    Ok(files.map(|file| file.blocks() * STAT_BLOCK_BYTES).sum())
+}

@@ -1,0 +1,242 @@
+//! Runs the node's two Raft groups: the cluster-wide catalog and the region's placement.
+//!
+//! Each group has its own runtime. Background tasks track node addresses, maintain membership and restore a region that
+//! lost its majority. The groups stop last, because everything else reads them.
+//!
+//! The node serves nothing if a log cannot be opened or the cluster rejects the node. A later disk failure aborts the
+//! process.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use meridian_metadata::catalog::{Catalog, RegionRow};
+use meridian_metadata::{
+    CatalogGroup, Config as RaftConfig, FatalHandler, PeerChannels, PlacementGroup, RaftRouter,
+};
+use meridian_mirror::{DurableMarks, NodeIdentity};
+use meridian_region::{
+    RegionAgent, CatalogShards, ClusterPlan, Founder, BootstrapError, RegionConfig, announce_cluster, join_cluster,
+    join_region, reconcile_catalog_members, reconcile_nodes, run_auto_restore, report_feature_level, until_excluded,
+    peer_validator,
+};
+use meridian_types::{Clock, Origin};
+use tokio::task::JoinSet;
+
+use super::Node;
+use super::error::ServeError;
+use super::waiting::WaitReason;
+use crate::config::{NodeConfig, RaftSection, Span};
+use crate::fatal::fatal;
+use crate::data_dir::DataDir;
+use crate::peer_dialer::PeerDialer;
+use crate::tls::NodeTls;
+
+/// Connect timeout for requests that a client waits for. It allows for one lost packet and a round trip.
+const READ_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The catalog and placement Raft groups, and their background tasks.
+pub(super) struct RaftGroups {
+    catalog: CatalogGroup,
+    placement: PlacementGroup,
+    tasks: JoinSet<()>,
+}
+
+impl RaftGroups {
+    /// Starts both groups, after the boot counter has been advanced. Also returns the node's shared state and the agent
+    /// that applies placement decisions to the shards.
+    ///
+    /// # Errors
+    /// A Raft log is unreadable or belongs to another node.
+    pub async fn start(
+        config: NodeConfig,
+        mut local_node: NodeIdentity,
+        data_dir: &DataDir,
+        tls: NodeTls,
+        clock: Arc<dyn Clock>,
+    ) -> Result<(Self, Node, RegionAgent), ServeError> {
+        // A channel stays on the runtime that created it, so Raft must be the first to create channels from this
+        // dialer.
+        let link_dialer = PeerDialer::new(&config, &local_node, tls.outbound());
+        let on_fatal: FatalHandler = Arc::new(|message| fatal(message));
+        let group =
+            CatalogGroup::start(catalog_config(&config, &local_node, data_dir), link_dialer.clone(), on_fatal.clone()).await?;
+        let catalog = group.handle();
+        // Placement has its own channels, so that its urgent messages do not queue behind the catalog's.
+        let placement_dialer = PeerDialer::new(&config, &local_node, tls.outbound());
+        // Reads have their own channels too, so that they delay neither group. Greetings also use these.
+        let read_dialer = PeerDialer::with_timeout(&config, &local_node, tls.outbound(), READ_CONNECT_TIMEOUT);
+        let home = local_origin(&config, &catalog.state());
+        local_node.incarnation = home.incarnation;
+        let placement_config = placement_config(&config, &local_node, data_dir);
+        let placement = match PlacementGroup::start(placement_config, placement_dialer.clone(), on_fatal).await {
+            Ok(placement) => placement,
+            Err(error) => {
+                // RocksDB aborts a process that exits with its files open.
+                group.close().await;
+                return Err(error.into());
+            }
+        };
+        let durable_board = Arc::new(DurableMarks::default());
+        let vetting = peer_validator(catalog.clone(), config.cluster.allow_founding);
+        let (region, agent) = RegionAgent::new(
+            local_node.clone(),
+            RegionConfig {
+                heartbeat_interval: config.placement.heartbeat.into(),
+                dead_after: config.placement.dead_after.into(),
+                grace: config.placement.grace.into(),
+                replication_bytes: config.limits.replication_bytes.0,
+                kafka_address: config.kafka_address().map(String::from),
+            },
+            placement.handle(),
+            placement_dialer.clone(),
+            vetting.clone(),
+            durable_board.clone(),
+            Arc::new(CatalogShards { catalog: catalog.clone(), home }),
+        );
+        let mut tasks = JoinSet::new();
+        for dialer in [&link_dialer, &placement_dialer, &read_dialer] {
+            tasks.spawn(dialer.clone().follow_catalog(catalog.clone()));
+        }
+        let started_at = clock.now();
+        let metrics = Arc::default();
+        let node = Node {
+            config,
+            local_node,
+            home,
+            clock,
+            started_at,
+            catalog,
+            region,
+            vetting,
+            durable_board,
+            link_dialer,
+            read_dialer,
+            tls,
+            metrics,
+            disk_syncs: Arc::default(),
+            traces: None,
+        };
+        Ok((Self { catalog: group, placement, tasks }, node, agent))
+    }
+
+    /// The gRPC servers for both groups' Raft traffic.
+    pub fn servers(&self) -> RaftRouter {
+        RaftRouter::new(self.catalog.server(), Some(self.placement.server()))
+    }
+
+    /// Starts the membership tasks, and waits until this node has joined its cluster and region.
+    ///
+    /// # Errors
+    /// The node is permanently rejected in its current state.
+    pub async fn join(&mut self, node: &Node, wait_reason: &WaitReason) -> Result<(), BootstrapError> {
+        let (region, catalog, clock) = (&node.local_node.region, &node.catalog, &node.clock);
+        let placement = self.placement.handle();
+        self.tasks.spawn(catalog.clone().renew_lease_loop());
+        self.tasks.spawn(reconcile_catalog_members(catalog.clone()));
+        self.tasks.spawn(reconcile_nodes(region.clone(), placement.clone(), catalog.clone(), clock.clone()));
+        self.tasks.spawn(run_auto_restore(
+            region.clone(),
+            node.region.clone(),
+            placement.clone(),
+            catalog.clone(),
+            clock.clone(),
+        ));
+        let plan = cluster_plan(&node.config);
+        let report = |reason: String| wait_reason.set(Some(reason));
+        join_cluster(&plan, &node.local_node, catalog, &placement, &greeting_channels(node), &**clock, report).await?;
+        if !node.config.is_founder() {
+            let founders = plan.founders.iter().map(|founder| (founder.id, founder.peer_address.clone()));
+            self.tasks.spawn(announce_cluster(founders.collect(), catalog.clone()));
+        }
+        // First, because a region that has skipped a transaction admits a node by its reported level.
+        self.tasks.spawn(report_feature_level(node.local_node.node, catalog.clone(), clock.clone()));
+        wait_reason.set(Some(format!("waiting for a majority of the nodes of region {region}")));
+        join_region(&plan, &node.local_node, catalog, &placement).await?;
+        wait_reason.set(None);
+        Ok(())
+    }
+
+    /// Stops the background tasks. The groups keep responding until they are closed.
+    pub async fn stop_tasks(&mut self) {
+        self.tasks.shutdown().await;
+    }
+
+    /// Closes both groups' logs.
+    pub async fn close(self) {
+        self.placement.close().await;
+        self.catalog.close().await;
+    }
+}
+
+/// Waits until this node is removed, or discovers an earlier bootstrap of its cluster.
+pub(super) async fn wait_for_exclusion(node: &Node) -> BootstrapError {
+    until_excluded(&node.local_node, &node.catalog, &greeting_channels(node)).await
+}
+
+fn greeting_channels(node: &Node) -> Arc<dyn PeerChannels> {
+    node.read_dialer.clone()
+}
+
+fn catalog_config(config: &NodeConfig, local_node: &NodeIdentity, data_dir: &DataDir) -> RaftConfig {
+    RaftConfig {
+        heartbeat_interval: config.raft.heartbeat.into(),
+        min_election_timeout: config.raft.election_min.into(),
+        max_election_timeout: config.raft.election_max.into(),
+        ..RaftConfig::catalog(local_node.node, local_node.disk, data_dir.layout.catalog.clone())
+    }
+}
+
+fn placement_config(config: &NodeConfig, local_node: &NodeIdentity, data_dir: &DataDir) -> RaftConfig {
+    RaftConfig {
+        heartbeat_interval: config.placement.heartbeat.into(),
+        min_election_timeout: config.placement.election_min.into(),
+        max_election_timeout: config.placement.election_max.into(),
+        generation: local_node.incarnation.0,
+        ..RaftConfig::placement(local_node.node, local_node.disk, data_dir.layout.placement_dir(local_node.incarnation))
+    }
+}
+
+/// The origin under which this process writes: its region's incarnation at startup. A new incarnation requires a
+/// restart.
+fn local_origin(config: &NodeConfig, state: &Catalog) -> Origin {
+    let from_catalog = state.region_by_name(&config.node.region).map(|region| region.origin());
+    let first = || config.region_by_name(&config.node.region).map(|region| Origin::first(region.id));
+    from_catalog.or_else(first).unwrap_or_default()
+}
+
+fn cluster_plan(config: &NodeConfig) -> ClusterPlan {
+    let regions = config.cluster.regions.iter();
+    let founder = |node: &crate::config::NodeEntry| {
+        Some(Founder {
+            id: node.id,
+            region: config.region_by_name(&node.region)?.id,
+            peer_address: node.peer.clone(),
+            client_address: node.client.clone(),
+        })
+    };
+    let min = config.raft.election_min;
+    ClusterPlan {
+        regions: regions
+            .map(|region| RegionRow::first(region.id, region.name.clone(), region.shards))
+            .collect(),
+        founders: config.cluster.nodes.iter().filter_map(founder).collect(),
+        allow_founding: config.cluster.allow_founding,
+        founding_delay: config.cluster.founding_delay.into(),
+        replication: config.placement.replication,
+        local_addresses: config.advertised_addresses(),
+        admission_command: format!("meridian node add --config {}", config.file.display()),
+        check_round_trip: Box::new(move |round_trip| check_round_trip(min, round_trip)),
+    }
+}
+
+fn check_round_trip(min: Span, round_trip: Duration) -> Result<(), String> {
+    let required = RaftSection::min_election_timeout(round_trip);
+    if required <= min {
+        return Ok(());
+    }
+    Err(format!(
+        "{} away (round trip), too far to bootstrap the catalog with raft.election_min = {min}. On every \
+         node, set raft.election_min to at least {required}, and raft.election_max to twice that value",
+        Span::whole_millis(round_trip)
+    ))
+}

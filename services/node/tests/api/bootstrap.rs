@@ -1,0 +1,264 @@
+//! Tests of cluster bootstrap: a founder that lost its disk, a second bootstrap, and a replacement at a dead node's
+//! addresses.
+
+use std::time::{Duration, Instant};
+
+use meridian_node::config::{NodeConfig, Span};
+use meridian_node::data_dir::{self, DataDirError};
+use meridian_node::{ServeError, serve};
+use meridian_wire::v1::cluster_service_client::ClusterServiceClient;
+use meridian_wire::{ApiError, BOOTSTRAP_KEY, Reason, v1};
+use tempfile::TempDir;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+use tonic::Request;
+use tonic::transport::{Channel, Endpoint};
+use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_check_response::ServingStatus;
+use tonic_health::pb::health_client::HealthClient;
+
+use crate::support::{TEST_TIMEOUT, api_error, wait_until};
+
+/// One region with ports for three nodes, of which the first `founders` bootstrap it.
+struct TestCluster {
+    uuid: uuid::Uuid,
+    founders: usize,
+    ports: Vec<u16>,
+}
+
+impl TestCluster {
+    fn new(founders: usize) -> Self {
+        Self { uuid: uuid::Uuid::new_v4(), founders, ports: meridian_node::ports::reserve_free(9).unwrap() }
+    }
+
+    /// The client, peer and admin addresses of slot 1, 2 or 3.
+    fn addresses(&self, slot: usize) -> [String; 3] {
+        [0, 1, 2].map(|listener| format!("127.0.0.1:{}", self.ports[3 * (slot - 1) + listener]))
+    }
+
+    /// Node `id` at the addresses of `slot`, with a freshly formatted disk.
+    fn format(&self, id: usize, slot: usize) -> Node {
+        let founder = |id: usize| {
+            let [client, peer, _] = self.addresses(id);
+            format!("{{ id = {id}, region = 'us', peer = 'http://{peer}', client = 'http://{client}' }}")
+        };
+        let founders = (1..=self.founders).map(founder).collect::<Vec<_>>().join(", ");
+        let (uuid, [client, peer, admin]) = (self.uuid, self.addresses(slot));
+        let advertised = if id > self.founders {
+            format!("advertise_peer = 'http://{peer}'\nadvertise_client = 'http://{client}'")
+        } else {
+            String::new()
+        };
+        let text = format!(
+            "[node]\nid = {id}\nregion = 'us'\n{advertised}
+             [cluster]\nuuid = '{uuid}'\nregions = [{{ id = 1, name = 'us', shards = 1 }}]\nnodes = [{founders}]
+             [listen]\nclient = '{client}'\npeer = '{peer}'\nadmin = '{admin}'
+             [storage]\nfile_bytes = '16MiB'\n"
+        );
+        let disk = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+        let config = NodeConfig::parse(&disk.path().join("node.toml"), &text).unwrap();
+        data_dir::format(&config).unwrap();
+        Node { config, running: None, _disk: disk }
+    }
+
+    /// Starts node 1 alone and adds node 2, which does not vote and so sends no Raft traffic of its own.
+    async fn grow_to_two(&self) -> (Node, Node) {
+        let (mut founder, mut added) = (self.format(1, 1), self.format(2, 2));
+        founder.config.cluster.founding_delay = Span::millis(0);
+        founder.start();
+        founder.wait_until_ready().await;
+        founder.admit(&added, 0).await;
+        added.start();
+        added.wait_until_ready().await;
+        (founder, added)
+    }
+}
+
+struct Node {
+    config: NodeConfig,
+    running: Option<(CancellationToken, JoinHandle<Result<(), ServeError>>)>,
+    _disk: TempDir,
+}
+
+impl Node {
+    fn start(&mut self) {
+        let stop = CancellationToken::new();
+        self.running = Some((stop.clone(), tokio::spawn(Box::pin(serve(self.config.clone(), stop)))));
+    }
+
+    async fn wait_for_exit(&mut self) -> Result<(), ServeError> {
+        let (_, task) = self.running.take().expect("the node was started");
+        tokio::time::timeout(TEST_TIMEOUT, task).await.expect("the node exits in time").unwrap()
+    }
+
+    async fn stop(&mut self) {
+        self.running.as_ref().expect("the node was started").0.cancel();
+        self.wait_for_exit().await.unwrap();
+    }
+
+    fn channel(&self) -> Channel {
+        Endpoint::from_shared(self.config.advertised_addresses().1).unwrap().connect_lazy()
+    }
+
+    async fn is_ready_within(&self, timeout: Duration) -> bool {
+        let ready = async {
+            loop {
+                let mut health = HealthClient::new(self.channel());
+                let response = health.check(HealthCheckRequest { service: String::new() }).await;
+                if response.is_ok_and(|response| response.into_inner().status() == ServingStatus::Serving) {
+                    return;
+                }
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        };
+        tokio::time::timeout(timeout, ready).await.is_ok()
+    }
+
+    async fn wait_until_ready(&self) {
+        assert!(self.is_ready_within(TEST_TIMEOUT).await, "node {} is not ready", self.config.node.id);
+    }
+
+    async fn admit(&self, node: &Node, replaces: u32) {
+        let (peer, client) = node.config.advertised_addresses();
+        let request = v1::AddNodeRequest {
+            node: node.config.node.id.0,
+            region: "us".into(),
+            disk_uuid: data_dir::read_identity(&node.config).unwrap().disk.to_string(),
+            peer,
+            client,
+            replaces,
+            ..v1::AddNodeRequest::default()
+        };
+        ClusterServiceClient::new(self.channel()).add_node(request).await.unwrap();
+    }
+
+    async fn node_ids(&self) -> Vec<u32> {
+        let response = ClusterServiceClient::new(self.channel()).get_topology(v1::GetTopologyRequest {}).await;
+        response.unwrap().into_inner().nodes.iter().map(|node| node.id).collect()
+    }
+
+    /// Calls the node as a client that last used the bootstrap `known_id`, and returns the bootstrap id in the
+    /// response.
+    async fn bootstrap_id(&self, known_id: Option<&str>) -> Result<String, Reason> {
+        let mut request = Request::new(v1::GetTopologyRequest {});
+        if let Some(known_id) = known_id {
+            request.metadata_mut().insert(BOOTSTRAP_KEY, known_id.parse().unwrap());
+        }
+        let response = ClusterServiceClient::new(self.channel()).get_topology(request).await;
+        let response = response.map_err(|status| api_error(status).reason)?;
+        Ok(response.metadata().get(BOOTSTRAP_KEY).unwrap().to_str().unwrap().to_owned())
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wiped_founder_does_not_bootstrap_while_cluster_runs() {
+    let cluster = TestCluster::new(1);
+    let (mut founder, mut added) = cluster.grow_to_two().await;
+    founder.stop().await;
+    let mut wiped = cluster.format(1, 1);
+    wiped.start();
+    assert!(!wiped.is_ready_within(wiped.config.cluster.founding_delay.get() * 2).await);
+    // This would fail if the node had bootstrapped a second cluster.
+    wiped.stop().await;
+    added.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn second_bootstrap_rejects_old_clients_and_stops_on_contact() {
+    let cluster = TestCluster::new(1);
+    let (mut founder, mut added) = cluster.grow_to_two().await;
+    let first = founder.bootstrap_id(None).await.unwrap();
+    assert_eq!(added.bootstrap_id(Some(&first)).await, Ok(first.clone()));
+    added.stop().await;
+    founder.stop().await;
+
+    let mut wiped = cluster.format(1, 1);
+    wiped.config.cluster.founding_delay = Span::millis(0);
+    wiped.start();
+    wiped.wait_until_ready().await;
+    assert_eq!(wiped.bootstrap_id(Some(&first)).await, Err(Reason::NotReady));
+    assert!(wiped.bootstrap_id(Some("another-cluster/1")).await.is_ok());
+
+    added.start();
+    let error = wiped.wait_for_exit().await.unwrap_err().to_string();
+    assert!(error.contains("split brain: node 2 belongs to an earlier cluster"), "{error}");
+    added.stop().await;
+    wiped.start();
+    assert!(matches!(wiped.wait_for_exit().await, Err(ServeError::DataDir(DataDirError::Superseded { .. }))));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn any_founder_can_forbid_bootstrap() {
+    for forbidding in [0, 1] {
+        let cluster = TestCluster::new(2);
+        let mut nodes = [cluster.format(1, 1), cluster.format(2, 2)];
+        nodes[forbidding].config.cluster.allow_founding = false;
+        for node in &mut nodes {
+            node.config.cluster.founding_delay = Span::millis(0);
+            node.start();
+        }
+        assert!(!nodes[0].is_ready_within(Duration::from_secs(3)).await);
+        for node in &mut nodes {
+            node.stop().await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replacement_reuses_dead_node_addresses() {
+    let cluster = TestCluster::new(3);
+    let mut nodes = [1, 2, 3].map(|id| cluster.format(id, id));
+    for node in &mut nodes {
+        node.config.cluster.founding_delay = Span::millis(0);
+        node.start();
+    }
+    for node in &nodes {
+        node.wait_until_ready().await;
+    }
+    nodes[2].stop().await;
+    nodes[2] = cluster.format(4, 3);
+    nodes[0].admit(&nodes[2], 3).await;
+    nodes[2].start();
+    nodes[2].wait_until_ready().await;
+    let start = Instant::now();
+    while nodes[0].node_ids().await != [1, 2, 4] {
+        assert!(start.elapsed() < TEST_TIMEOUT, "node 3 is not removed");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    for node in &mut nodes {
+        node.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn waiting_founder_reports_missing_node() {
+    let cluster = TestCluster::new(2);
+    let mut nodes = [1, 2].map(|id| cluster.format(id, id));
+    for node in &mut nodes {
+        node.config.cluster.founding_delay = Span::millis(0);
+    }
+    nodes[0].start();
+    let mut client = ClusterServiceClient::new(nodes[0].channel());
+    wait_until("a call is refused with the reason", async || {
+        let status = client.get_topology(v1::GetTopologyRequest {}).await.unwrap_err();
+        ApiError::from_status(&status).is_some_and(|error| {
+            error.reason == Reason::NotReady && error.message.contains("waiting for node 2")
+        })
+    })
+    .await;
+
+    let mut admin = tokio::net::TcpStream::connect(nodes[0].config.listen.admin).await.unwrap();
+    admin.write_all(b"GET /readyz HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").await.unwrap();
+    let mut response = String::new();
+    admin.read_to_string(&mut response).await.unwrap();
+    assert!(response.starts_with("HTTP/1.1 503") && response.contains("waiting for node 2"), "{response}");
+    assert!(!response.contains("127.0.0.1"), "an unauthenticated caller learns no addresses: {response}");
+
+    nodes[1].start();
+    wait_until("the same client is served", async || client.get_topology(v1::GetTopologyRequest {}).await.is_ok())
+        .await;
+    for node in &mut nodes {
+        node.stop().await;
+    }
+}

@@ -1,0 +1,119 @@
+//! Describes the surviving data of an ended incarnation: how much of each shard remains, and on which nodes.
+
+use std::collections::BTreeMap;
+
+use meridian_types::{Incarnation, NodeId, Origin, RegionId, Seq};
+use meridian_wire::v1;
+
+use super::fields::to_u16;
+use super::error::{CatalogError, malformed};
+
+/// A node's applied seq for each shard, keyed by origin and shard number.
+pub type ShardPositions = BTreeMap<(Origin, u32), Seq>;
+
+/// The surviving data of a past incarnation of any region, as nodes reported it before a restore.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PastIncarnation {
+    pub origin: Origin,
+    /// Highest seq held in another region, indexed by shard number.
+    pub remote_seqs: Vec<Seq>,
+    /// Seqs held by each node of the restored region, indexed by shard number. Nodes removed since then are left out.
+    pub node_seqs: BTreeMap<NodeId, Vec<Seq>>,
+}
+
+impl PastIncarnation {
+    /// Builds the record from the nodes' applied seqs; an applied entry is always committed. Each report gives the
+    /// node, whether it stays in the restored region, and its shard positions.
+    pub fn from_reports(origin: Origin, shards: u16, reports: &[(NodeId, bool, ShardPositions)]) -> Self {
+        let mut past =
+            Self { origin, remote_seqs: vec![Seq::ZERO; usize::from(shards)], node_seqs: BTreeMap::new() };
+        for (node, is_local, seqs) in reports {
+            let seqs: Vec<Seq> = (0..u32::from(shards))
+                .map(|shard_no| seqs.get(&(origin, shard_no)).copied().unwrap_or_default())
+                .collect();
+            if !is_local {
+                past.remote_seqs =
+                    past.remote_seqs.iter().zip(&seqs).map(|(longest, seq)| *longest.max(seq)).collect();
+            } else if seqs.iter().any(|seq| *seq > Seq::ZERO) {
+                past.node_seqs.insert(*node, seqs);
+            }
+        }
+        past
+    }
+
+    /// Merges in earlier records of the nodes. A node that did not report this time still holds its data.
+    pub(super) fn merge_node_seqs(&mut self, previous: &Self) {
+        for (node, seqs) in &previous.node_seqs {
+            let current = self.node_seqs.entry(*node).or_insert_with(|| seqs.clone());
+            for (current, previous) in current.iter_mut().zip(seqs) {
+                *current = (*current).max(*previous);
+            }
+        }
+    }
+
+    /// Merges another record of the same incarnation, keeping the higher seqs.
+    pub fn merge(&mut self, other: &Self) {
+        self.merge_node_seqs(other);
+        let len = self.remote_seqs.len().max(other.remote_seqs.len());
+        self.remote_seqs.resize(len, Seq::ZERO);
+        for (seq, other_seq) in self.remote_seqs.iter_mut().zip(&other.remote_seqs) {
+            *seq = (*seq).max(*other_seq);
+        }
+    }
+
+    /// Returns the highest seq of a shard in any region. `None` if there is no such shard.
+    pub fn highest_seq(&self, shard: u16) -> Option<Seq> {
+        let seq_of = |seqs: &Vec<Seq>| seqs.get(usize::from(shard)).copied();
+        seq_of(&self.remote_seqs).map(|seq| self.node_seqs.values().filter_map(seq_of).fold(seq, Seq::max))
+    }
+}
+
+/// Encodes each seq as its distance from the highest, which is small, because a log entry holds only about 48 KiB.
+impl From<&PastIncarnation> for v1::PastShards {
+    fn from(past: &PastIncarnation) -> Self {
+        let through: Vec<u64> = (0..).map_while(|shard_no| past.highest_seq(shard_no)).map(|seq| seq.0).collect();
+        let deficits = |seqs: &[Seq]| -> Vec<u64> {
+            through.iter().zip(seqs).map(|(through, seq)| through.saturating_sub(seq.0)).collect()
+        };
+        let holders =
+            past.node_seqs.iter().map(|(node, seqs)| v1::PastHolder { node: node.0, lacks: deficits(seqs) });
+        let remote_seqs = deficits(&past.remote_seqs);
+        Self {
+            origin: Some(past.origin.into()),
+            holders: holders.collect(),
+            elsewhere_lacks: if remote_seqs.iter().all(|deficits| *deficits == 0) { vec![] } else { remote_seqs },
+            through,
+        }
+    }
+}
+
+impl TryFrom<v1::PastShards> for PastIncarnation {
+    type Error = CatalogError;
+
+    fn try_from(wire: v1::PastShards) -> Result<Self, CatalogError> {
+        let origin = wire.origin.ok_or_else(|| malformed("a past incarnation has no origin"))?;
+        let origin = Origin {
+            region: RegionId(to_u16("region", origin.region)?),
+            incarnation: Incarnation(to_u16("incarnation", origin.incarnation)?),
+        };
+        let seqs = |deficits: Vec<u64>, default_deficit: u64| -> Vec<Seq> {
+            let deficits = deficits.into_iter().chain(std::iter::repeat(default_deficit));
+            wire.through
+                .iter()
+                .zip(deficits)
+                .map(|(through, deficits)| Seq(through.saturating_sub(deficits)))
+                .collect()
+        };
+        let remote_seqs = seqs(wire.elsewhere_lacks, 0);
+        let holders = wire.holders.into_iter();
+        let seqs = holders.map(|holder| (NodeId(holder.node), seqs(holder.lacks, u64::MAX))).collect();
+        Ok(Self { origin, remote_seqs, node_seqs: seqs })
+    }
+}
+
+/// Converts the legacy `recovered` field, which holds the seqs to recover for the previous incarnation.
+pub(super) fn from_legacy(region: RegionId, ended_incarnation: u16, recovered: Vec<u64>) -> Option<PastIncarnation> {
+    let origin = Origin { region, incarnation: Incarnation(ended_incarnation) };
+    let remote_seqs: Vec<Seq> = recovered.into_iter().map(Seq).collect();
+    (!remote_seqs.is_empty() && ended_incarnation > 0).then(|| PastIncarnation { origin, remote_seqs, node_seqs: BTreeMap::new() })
+}

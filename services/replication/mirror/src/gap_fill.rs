@@ -1,0 +1,335 @@
+//! Passes frames from a link to a mirrored shard, and first tries to fetch from other nodes any frames that the source
+//! has dropped.
+//!
+//! A shard gets its own task during that time, so that the link's other shards do not wait. A frame never overtakes an
+//! earlier checkpoint.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use meridian_shard::{Progress, ShardHandle};
+use meridian_storage::{DroppedRun, Frame, FrameKind};
+use meridian_types::{LeaderEpoch, RegionName, Seq, ShardId};
+use meridian_wire::v1;
+use tokio::sync::{Mutex, mpsc, watch};
+use tokio::task::AbortHandle;
+use tokio::time::{Instant, sleep_until};
+use v1::link_request::Request as Out;
+use v1::link_response::Response as In;
+
+use crate::session_pool::{SessionPool, DialFuture};
+use crate::hello::{NodeIdentity, PeerValidator};
+use crate::search::{QueryOutcome, MissingFrames, SearchStep, FrameSearch};
+use crate::session::{Dialer, Session, open};
+use crate::sources::{KnownNodes, Source};
+use crate::split_frames;
+
+/// Credit granted to each queried node. A single frame may exceed it.
+const CREDIT_BYTES: u64 = 8 << 20;
+/// A node that sends nothing for this long counts as unreachable.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a node is not asked again for frames that it lacks. It may obtain them from others later.
+const MISSING_CACHE_TTL: Duration = Duration::from_secs(10);
+
+/// Decides how this region treats frames that the source dropped before they were mirrored here.
+pub trait DroppedFramesHandler: Send + Sync + 'static {
+    /// Whether any events in `run` are worth requesting from other nodes.
+    fn are_needed(&self, shard: ShardId, run: DroppedRun) -> BoxFuture<'_, bool>;
+
+    /// Reports that the mirror continues without `run`. `unreachable_regions` could not be queried for it.
+    fn skip(&self, shard: ShardId, run: DroppedRun, unreachable_regions: Vec<RegionName>) -> BoxFuture<'_, ()>;
+}
+
+/// Fetches frames that a link's source has dropped from the other nodes that may have them.
+pub(crate) struct GapFiller {
+    pub identity: NodeIdentity,
+    pub dialer: Arc<dyn Dialer>,
+    pub peer_validator: PeerValidator,
+    pub nodes: KnownNodes,
+    pub dropped_handler: Arc<dyn DroppedFramesHandler>,
+    /// The lock ensures that one node is queried at a time, across all shards.
+    pub pool: Mutex<SessionPool>,
+}
+
+/// The gap-filling tasks of a link, at most one per shard.
+pub(crate) struct GapFillWorkers {
+    filler: Option<Arc<GapFiller>>,
+    workers: HashMap<ShardId, GapFillWorker>,
+}
+
+struct GapFillWorker {
+    batches: mpsc::UnboundedSender<FrameBatch>,
+    /// Cloned into each batch that has not been appended yet.
+    in_flight: Arc<()>,
+    /// When the worker got its last batch. It is retained for a while, because it caches which nodes lack frames.
+    last_used: Instant,
+    task: AbortHandle,
+}
+
+impl Drop for GapFillWorker {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+/// Frames queued for a worker. The link's credit bounds the total queued bytes.
+struct FrameBatch {
+    epoch: LeaderEpoch,
+    frames: Vec<Frame>,
+    _in_flight: Arc<()>,
+}
+
+impl GapFillWorkers {
+    /// Creates an empty set. Without a `filler`, frames go straight to the mirror.
+    pub fn new(filler: Option<Arc<GapFiller>>) -> Self {
+        Self { filler, workers: HashMap::new() }
+    }
+
+    /// Hands frames to the mirror's leadership `epoch`. Returns false once the node is stopping.
+    pub async fn append(&mut self, mirror: &ShardHandle, epoch: LeaderEpoch, frames: Vec<Frame>) -> bool {
+        let is_busy = |worker: &GapFillWorker| Arc::strong_count(&worker.in_flight) > 1;
+        let has_backlog = self.workers.get(&mirror.id).is_some_and(is_busy);
+        let Some(filler) = self.filler.as_ref().filter(|_| has_backlog || frames.iter().any(is_checkpoint))
+        else {
+            self.workers.retain(|_, worker| is_busy(worker) || worker.last_used.elapsed() < MISSING_CACHE_TTL);
+            return mirror.mirror(epoch, frames).await;
+        };
+        let worker = self.workers.entry(mirror.id).or_insert_with(|| GapFillWorker::spawn(filler.clone(), mirror.clone()));
+        worker.last_used = Instant::now();
+        let batch = FrameBatch { epoch, frames, _in_flight: worker.in_flight.clone() };
+        worker.batches.send(batch).is_ok()
+    }
+}
+
+impl GapFillWorker {
+    fn spawn(filler: Arc<GapFiller>, mirror: ShardHandle) -> Self {
+        let (batches, mut receiver) = mpsc::unbounded_channel::<FrameBatch>();
+        let work = async move {
+            let mut cache = MissingCache { missing: MissingFrames::default(), expires_at: Instant::now() };
+            loop {
+                let batch = tokio::select! {
+                    batch = receiver.recv() => batch,
+                    () = sleep_until(cache.expires_at), if !cache.missing.is_empty() => {
+                        cache.missing = MissingFrames::default();
+                        continue;
+                    }
+                };
+                let Some(FrameBatch { epoch, frames, _in_flight }) = batch else { return };
+                filler.append_in_order(&mirror, epoch, frames, &mut cache).await;
+            }
+        };
+        let task = tokio::spawn(work).abort_handle();
+        Self { batches, in_flight: Arc::default(), last_used: Instant::now(), task }
+    }
+}
+
+/// The frames that nodes have reported missing, and when that information expires.
+struct MissingCache {
+    missing: MissingFrames,
+    expires_at: Instant,
+}
+
+impl MissingCache {
+    fn take(&mut self) -> MissingFrames {
+        let (missing, now) = (std::mem::take(&mut self.missing), Instant::now());
+        if now < self.expires_at {
+            return missing;
+        }
+        self.expires_at = now + MISSING_CACHE_TTL;
+        MissingFrames::default()
+    }
+}
+
+impl GapFiller {
+    /// Appends frames in order. If the leadership ends, the rest is dropped and the link fetches it again.
+    async fn append_in_order(&self, mirror: &ShardHandle, epoch: LeaderEpoch, frames: Vec<Frame>, cache: &mut MissingCache) {
+        let mut run = Vec::new();
+        for frame in frames {
+            if !is_checkpoint(&frame) {
+                run.push(frame);
+                continue;
+            }
+            let previous_seq = frame.header.seq.prev();
+            let is_filled = mirror.mirror(epoch, std::mem::take(&mut run)).await
+                && wait_for_frame(&mut mirror.watch(), epoch, previous_seq).await
+                && self.fill_gap(mirror, epoch, frame, cache).await.is_some();
+            if !is_filled {
+                return;
+            }
+        }
+        if !run.is_empty() {
+            mirror.mirror(epoch, run).await;
+        }
+    }
+
+    /// Advances the mirror past the range of `checkpoint`, with as many of its frames as any node has. Returns `None`
+    /// if the leadership has ended.
+    async fn fill_gap(
+        &self,
+        mirror: &ShardHandle,
+        epoch: LeaderEpoch,
+        checkpoint: Frame,
+        cache: &mut MissingCache,
+    ) -> Option<()> {
+        let shard = mirror.id;
+        let Ok(run) = DroppedRun::from_checkpoint(&checkpoint) else {
+            // The shard reports the invalid checkpoint itself.
+            mirror.mirror(epoch, vec![checkpoint]).await;
+            return None;
+        };
+        let sources = if self.dropped_handler.are_needed(shard, run).await { (self.nodes)() } else { Vec::new() };
+        let mut search = FrameSearch::new(checkpoint, sources, cache.take());
+        loop {
+            let progress = mirror.progress();
+            progress.leader_epoch.filter(|leads| *leads == epoch && progress.fault.is_none())?;
+            match search.next(progress.appended.next()) {
+                None => {
+                    // Cache only on success: a response may be cut short when the leadership ends.
+                    cache.missing = search.into_missing();
+                    return Some(());
+                }
+                Some(SearchStep::Query(source)) => {
+                    let outcome = self.fetch_missing(&source, &search, mirror, epoch, &progress).await;
+                    search.record(source, outcome);
+                }
+                Some(SearchStep::Skip(checkpoint, unreachable_regions)) => {
+                    // Received frames count as missing until they are applied.
+                    let previous_seq = progress.appended;
+                    wait_until(&mut mirror.watch(), epoch, |progress| progress.applied >= previous_seq)
+                        .await
+                        .then_some(())?;
+                    let (last, run) = (checkpoint.header.last_seq(), DroppedRun::from_checkpoint(&checkpoint).ok()?);
+                    self.dropped_handler.skip(shard, run, unreachable_regions).await;
+                    let is_appended =
+                        mirror.mirror(epoch, vec![checkpoint]).await && wait_for_frame(&mut mirror.watch(), epoch, last).await;
+                    is_appended.then_some(())?;
+                }
+            }
+        }
+    }
+
+    /// Queries a node, unless it was recently unreachable.
+    async fn fetch_missing(
+        &self,
+        source: &Source,
+        search: &FrameSearch,
+        mirror: &ShardHandle,
+        epoch: LeaderEpoch,
+        progress: &Progress,
+    ) -> QueryOutcome {
+        let mut pool = self.pool.lock().await;
+        let session = pool.take(source, search.remaining(), |source| self.open(source)).await;
+        let Some(mut session) = session else { return QueryOutcome::Unreachable };
+        let outcome = fetch_missing(&mut session, mirror, epoch, progress, search.last_seq()).await;
+        match outcome {
+            QueryOutcome::Unreachable => pool.mark_unreachable(source.node),
+            _ => pool.put_back(source.node, session),
+        }
+        outcome
+    }
+
+    fn open(&self, source: &Source) -> DialFuture {
+        let dial = open(self.dialer.clone(), self.identity.clone(), self.peer_validator.clone(), source.clone());
+        let with_credit = async move {
+            let session = dial.await?;
+            session.send(Out::Credit(v1::LinkCredit { bytes: CREDIT_BYTES }));
+            Ok(session)
+        };
+        with_credit.boxed()
+    }
+}
+
+/// Fetches the frames after the mirror's end, up to `last`, from one node and appends them.
+async fn fetch_missing(
+    session: &mut Session,
+    mirror: &ShardHandle,
+    epoch: LeaderEpoch,
+    progress: &Progress,
+    last: Seq,
+) -> QueryOutcome {
+    let first = progress.appended.next();
+    session.send(Out::Fetch(v1::FetchShard {
+        shard: Some(mirror.id.into()),
+        from_seq: first.0,
+        chain_before: progress.chain.0.to_vec().into(),
+        through_seq: last.0,
+    }));
+    let (mut next, mut end) = (first, last);
+    let outcome = loop {
+        let outcome_or = |fallback: QueryOutcome| if next > first { QueryOutcome::Delivered } else { fallback };
+        if next > end {
+            break outcome_or(QueryOutcome::NotFound);
+        }
+        let message = tokio::time::timeout(RESPONSE_TIMEOUT, session.responses.message()).await;
+        let Ok(Ok(Some(v1::LinkResponse { response: Some(response) }))) = message else {
+            return outcome_or(QueryOutcome::Unreachable);
+        };
+        match response {
+            In::Frames(message) => {
+                let bytes = message.frames.len() as u64;
+                let Ok(mut frames) = split_frames(message.frames, message.count) else {
+                    return outcome_or(QueryOutcome::Unreachable);
+                };
+                // Discard frames that were still in flight from an earlier fetch.
+                frames.retain(|frame| frame.header.shard_id() == mirror.id && frame.header.last_seq() >= next);
+                let mut run = Vec::new();
+                let mut dropped = None;
+                for frame in frames {
+                    if is_checkpoint(&frame) && frame.header.seq <= next {
+                        dropped = Some(frame);
+                        break;
+                    }
+                    if frame.header.seq == next {
+                        next = next.next();
+                        run.push(frame);
+                    }
+                }
+                let is_appended = run.is_empty()
+                    || mirror.mirror(epoch, run).await && wait_for_frame(&mut mirror.watch(), epoch, next.prev()).await;
+                session.send(Out::Credit(v1::LinkCredit { bytes }));
+                match dropped {
+                    // The new leader fetches the whole range again.
+                    _ if !is_appended => break QueryOutcome::NotFound,
+                    Some(_) if next > first => break QueryOutcome::Delivered,
+                    Some(checkpoint) if DroppedRun::from_checkpoint(&checkpoint).is_ok() => {
+                        break QueryOutcome::Dropped(checkpoint);
+                    }
+                    Some(_) => break QueryOutcome::NotFound,
+                    None => {}
+                }
+            }
+            In::Mark(mark) if is_shard(mark.shard.as_ref(), mirror.id) => end = last.min(Seq(mark.committed_seq)),
+            In::Refused(rejection) if is_shard(rejection.shard.as_ref(), mirror.id) => break outcome_or(QueryOutcome::NotFound),
+            _ => {}
+        }
+    };
+    session.send(Out::Stop(v1::StopShard { shard: Some(mirror.id.into()) }));
+    outcome
+}
+
+/// Waits until the mirror has appended `seq`. Returns false if the leadership ends or faults first.
+async fn wait_for_frame(watch: &mut watch::Receiver<Progress>, epoch: LeaderEpoch, seq: Seq) -> bool {
+    wait_until(watch, epoch, |progress| progress.appended >= seq).await
+}
+
+/// Waits until `is_reached` is true of the mirror's progress. Returns false if the leadership ends or faults first.
+async fn wait_until(
+    watch: &mut watch::Receiver<Progress>,
+    epoch: LeaderEpoch,
+    is_reached: impl Fn(&Progress) -> bool,
+) -> bool {
+    let has_stopped = |progress: &Progress| progress.leader_epoch != Some(epoch) || progress.fault.is_some();
+    let result = watch.wait_for(|progress| has_stopped(progress) || is_reached(progress)).await;
+    result.is_ok_and(|progress| !has_stopped(&progress))
+}
+
+fn is_checkpoint(frame: &Frame) -> bool {
+    frame.header.kind == FrameKind::Checkpoint
+}
+
+fn is_shard(shard: Option<&v1::ShardRef>, expected: ShardId) -> bool {
+    shard.and_then(|shard| ShardId::try_from(shard).ok()) == Some(expected)
+}

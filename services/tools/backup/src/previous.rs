@@ -1,0 +1,90 @@
+//! The previous backup, which the next one builds on and copies inaccessible entries from.
+//!
+//! Credentials that cannot see a stream cannot tell whether it was deleted, and [`prune`](crate::prune) removes data
+//! that no retained backup refers to. A stream is therefore left out only if it was certainly deleted.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use meridian_sdk::v1;
+use meridian_types::StreamId;
+
+use crate::BackupError;
+use crate::manifest::{AccessControl, Manifest, StreamEntry};
+use crate::share_groups::ShareGroups;
+use crate::billing::Terms;
+
+/// The parts of the latest manifest that the next backup needs.
+#[derive(Default)]
+pub(crate) struct PreviousBackup {
+    /// The backup's number, or 0 if there is no backup yet.
+    pub number: u64,
+    pub tenants: Vec<String>,
+    /// The access control entries, and the number of the backup that read them.
+    pub access: Option<(AccessControl, u64)>,
+    /// The organisations, quotas, budgets and rate cards.
+    pub terms: Option<Terms>,
+    /// The settings of its share groups, by tenant.
+    pub share_groups: BTreeMap<String, ShareGroups>,
+    pub streams: BTreeMap<StreamId, StreamEntry>,
+}
+
+impl PreviousBackup {
+    /// Creates the state from the latest manifest, if there is one.
+    pub fn new(last: Option<Manifest>) -> Self {
+        let Some(last) = last else { return Self::default() };
+        let access_as_of = last.access_as_of.unwrap_or(last.number);
+        Self {
+            number: last.number,
+            tenants: last.tenants,
+            access: last.access.map(|access| (access, access_as_of)),
+            terms: last.terms,
+            share_groups: last.share_groups,
+            streams: last.streams.into_iter().map(|entry| (entry.id, entry)).collect(),
+        }
+    }
+
+    /// Removes and returns the streams that the cluster did not list.
+    pub fn take_unlisted(&mut self, listed: &BTreeSet<StreamId>) -> Vec<StreamEntry> {
+        self.streams.extract_if(.., |id, _| !listed.contains(id)).map(|(_, entry)| entry).collect()
+    }
+
+    /// Returns the next backup's entry for an unlisted stream, or `None` if `lookup` shows that it was deleted.
+    pub fn carry_forward(
+        number: u64,
+        entry: StreamEntry,
+        lookup: Result<v1::Stream, BackupError>,
+    ) -> Result<Option<StreamEntry>, BackupError> {
+        Ok((!is_deleted(entry.id, lookup)?).then(|| entry.carried_over_from(number)))
+    }
+}
+
+/// Returns whether a stream was deleted, given the result of looking up its name.
+fn is_deleted(id: StreamId, lookup: Result<v1::Stream, BackupError>) -> Result<bool, BackupError> {
+    match lookup {
+        // Ids increase, so a higher id means that a newer stream has taken the name.
+        Ok(stream) => Ok(stream.id > id.0),
+        Err(error) if error.is_not_found() => Ok(true),
+        Err(error) if error.is_denied() => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_sdk::{ApiError, Reason, SdkError};
+
+    use super::*;
+
+    #[test]
+    fn stream_is_deleted_only_if_cluster_confirms_it() {
+        let rejected = |reason| Err(SdkError::Refused(ApiError::new(reason, "no")).into());
+        let with_id = |id| Ok(v1::Stream { id, ..v1::Stream::default() });
+        let deleted = |lookup| is_deleted(StreamId(7), lookup).ok();
+        assert_eq!(deleted(rejected(Reason::StreamNotFound)), Some(true));
+        assert_eq!(deleted(rejected(Reason::TenantNotFound)), Some(true));
+        assert_eq!(deleted(with_id(8)), Some(true), "its name is another's");
+        assert_eq!(deleted(rejected(Reason::PermissionDenied)), Some(false), "nobody can tell");
+        assert_eq!(deleted(with_id(7)), Some(false), "it came into sight a moment ago");
+        assert_eq!(deleted(rejected(Reason::NotReady)), None, "that says nothing");
+    }
+}

@@ -1,0 +1,219 @@
+//! Arguments and error handling shared by the billing commands.
+
+use std::time::Duration;
+
+use meridian_connect::target::ClusterTarget;
+use meridian_sdk::{Admin, Client, Reason, SdkError};
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::suggest::{self, HasReason as _};
+use meridian_terminal::{human, prompt};
+use meridian_types::TenantName;
+
+/// Options that select the node to connect to and the request timeout.
+#[derive(Debug, clap::Args)]
+pub struct ConnectionArgs {
+    /// Fail if no node responds within this time.
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_time)]
+    timeout: Duration,
+    #[command(flatten)]
+    whom: ClusterTarget,
+}
+
+impl ConnectionArgs {
+    /// Returns an admin client for any node, since billing data is the same in all regions.
+    pub fn admin(&self) -> Result<Admin, Failure> {
+        Ok(self.client()?.admin())
+    }
+
+    /// Returns an admin client for a node in `region`.
+    pub fn admin_in(&self, region: String) -> Result<Admin, Failure> {
+        Ok(self.whom.region(Some(region), self.timeout)?.admin())
+    }
+
+    /// Returns a client for the system tenant, whose streams the cluster writes itself.
+    pub fn client(&self) -> Result<Client, Failure> {
+        self.whom.tenant_client(TenantName::system(), self.timeout)
+    }
+
+    /// Like `client`, but connects to `region` if one is given.
+    pub fn client_in(&self, region: Option<String>) -> Result<Client, Failure> {
+        region.map_or_else(
+            || self.client(),
+            |region| self.whom.tenant_region(TenantName::system(), region, self.timeout),
+        )
+    }
+}
+
+/// The `--yes` flag of commands that cannot be undone.
+#[derive(Debug, clap::Args)]
+pub struct ConfirmArgs {
+    /// Skip the confirmation prompt. Without a terminal, the command proceeds unless standard input is "no".
+    #[arg(long, short)]
+    yes: bool,
+}
+
+impl ConfirmArgs {
+    /// Prompts for confirmation unless `--yes` was given. Fails if the user declines.
+    pub fn confirm(&self, question: &str) -> Result<(), Failure> {
+        match self.yes {
+            true => Ok(()),
+            false if prompt::is_interactive() => prompt::confirm(&human::escape(question)),
+            false => prompt::abort_on_piped_no(),
+        }
+    }
+}
+
+/// The `--ignore-not-found` flag of delete commands.
+#[derive(Debug, clap::Args)]
+pub struct IgnoreNotFoundArgs {
+    /// Succeed even if the object does not exist.
+    #[arg(long)]
+    ignore_not_found: bool,
+}
+
+impl IgnoreNotFoundArgs {
+    /// Handles the deletion of an object that does not exist. This is an error by default, because the name may be
+    /// misspelt.
+    pub fn handle_missing(&self, error: Failure) -> Outcome {
+        if !self.ignore_not_found {
+            return Err(error);
+        }
+        eprintln!("{}", error.message);
+        Ok(Exit::Ok)
+    }
+}
+
+/// A resource name entered by the user.
+#[derive(Clone, Copy, Debug)]
+pub enum ResourceName<'a> {
+    Organisation(&'a str),
+    Tenant(&'a str),
+    RateCard(&'a str),
+}
+
+impl<'a> ResourceName<'a> {
+    fn as_str(self) -> &'a str {
+        let (Self::Organisation(name) | Self::Tenant(name) | Self::RateCard(name)) = self;
+        name
+    }
+
+    /// Lists the names of this kind that the caller can see. Returns an empty list if the request fails or is slow.
+    async fn existing_names(self, admin: &Admin) -> Vec<String> {
+        let names = async {
+            Ok::<Vec<String>, SdkError>(match self {
+                Self::Organisation(_) => {
+                    admin.list_organisations().await?.into_iter().map(|row| row.name).collect()
+                }
+                Self::Tenant(_) => admin.list_tenants().await?.into_iter().map(|row| row.name).collect(),
+                Self::RateCard(_) => admin.list_rate_cards().await?.into_iter().map(|row| row.name).collect(),
+            })
+        };
+        let names = tokio::time::timeout(suggest::LOOKUP_TIMEOUT, Box::pin(names)).await;
+        names.ok().and_then(Result::ok).unwrap_or_default()
+    }
+
+    /// Prints a warning if the name is not empty and no such resource exists.
+    pub async fn warn_if_missing(self, admin: &Admin) {
+        if !self.as_str().is_empty() && !self.existing_names(admin).await.iter().any(|other| other == self.as_str()) {
+            eprintln!("meridian: {}", self.not_found(admin).await.message);
+        }
+    }
+
+    /// Builds a not-found error that suggests similar names.
+    pub async fn not_found(self, admin: &Admin) -> Failure {
+        let (kind, command) = match self {
+            Self::Organisation(_) => ("organisation", "organisation"),
+            Self::Tenant(_) => ("tenant", "tenant"),
+            Self::RateCard(_) => ("rate card", "rate-card"),
+        };
+        not_found(&format!("{kind} {}", self.as_str()), self.as_str(), &self.existing_names(admin).await, command)
+    }
+}
+
+/// Fails if `items` is empty because the organisation does not exist, which suggests a misspelt name.
+pub async fn check_empty_list<T>(admin: &Admin, organisation: &str, items: &[T]) -> Result<(), Failure> {
+    if items.is_empty()
+        && !organisation.is_empty()
+        && admin.organisation(organisation).await.map_err(to_failure)?.is_none()
+    {
+        return Err(ResourceName::Organisation(organisation).not_found(admin).await);
+    }
+    Ok(())
+}
+
+/// Builds a not-found error for `name` that suggests similar `existing` names and points to `meridian <command> list`.
+pub fn not_found(description: &str, name: &str, existing: &[String], command: &str) -> Failure {
+    let suggestion = suggest::among(name, existing.iter().map(String::as_str));
+    let message =
+        format!("{description} does not exist{suggestion}; run `meridian {command} list` to see the names you can access");
+    Failure { exit: Exit::Rejected, message: human::escape(&message) }
+}
+
+/// Converts an SDK error to a `Failure`. The message is escaped, because it may quote untrusted text.
+pub fn to_failure(error: SdkError) -> Failure {
+    if let SdkError::Foreign { endpoints, code, .. } = &error
+        && code == "Unimplemented"
+    {
+        let message = format!(
+            "{endpoints}: the node runs a release that does not support quotas and billing; upgrade all \
+             nodes of the cluster first"
+        );
+        return Failure { exit: Exit::Rejected, message };
+    }
+    let Failure { exit, message } = error.into();
+    Failure { exit, message: human::escape_lines(&message) }
+}
+
+/// Converts the result of a request that refers to `names`. If one of them was not found, the error suggests similar
+/// names.
+pub async fn with_suggestions<T>(
+    admin: &Admin,
+    names: impl IntoIterator<Item = ResourceName<'_>>,
+    result: Result<T, SdkError>,
+) -> Result<T, Failure> {
+    let error = match result {
+        Ok(result) => return Ok(result),
+        Err(error) => error,
+    };
+    let reason = error.reason();
+    let mut failure = to_failure(error);
+    for name in names {
+        let kind_matches = match name {
+            ResourceName::Tenant(_) => reason == Some(Reason::TenantNotFound),
+            ResourceName::Organisation(_) | ResourceName::RateCard(_) => reason == Some(Reason::BillingNotFound),
+        };
+        if !kind_matches || name.as_str().is_empty() || !failure.message.contains(name.as_str()) {
+            continue;
+        }
+        let existing = name.existing_names(admin).await;
+        if !existing.iter().any(|other| other == name.as_str()) {
+            suggest::add_suggestions(&mut failure, name.as_str(), &existing);
+            break;
+        }
+    }
+    Err(failure)
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_sdk::ApiError;
+
+    use super::*;
+
+    #[test]
+    fn suggests_upgrade_for_older_node() {
+        let unimplemented =
+            SdkError::Foreign { endpoints: "a:1".into(), code: "Unimplemented".into(), message: "no".into() };
+        let failure = to_failure(unimplemented);
+        assert_eq!(failure.exit, Exit::Rejected);
+        assert!(failure.message.starts_with("a:1: ") && failure.message.contains("upgrade all nodes"), "{failure:?}");
+    }
+
+    #[test]
+    fn escapes_control_characters_in_errors() {
+        let error = ApiError::new(Reason::BadRateCard, "line 1: \u{1b}[2J").with("request_id", "7f");
+        let failure = to_failure(error.into());
+        assert_eq!(failure.exit, Exit::BadInput);
+        assert_eq!(failure.message, "BAD_RATE_CARD: line 1: \\u{1b}[2J\nrequest id: 7f");
+    }
+}

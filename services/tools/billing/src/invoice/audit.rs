@@ -1,0 +1,288 @@
+//! Implements `invoice replay` and `invoice explain`. Both compute locally from the usage stream by default, so an
+//! invoice can be verified without trusting a node.
+
+use clap::Args;
+use meridian_access::Permission;
+use meridian_invoice::LineExplainer;
+use meridian_ledger::{LedgerEvent, Ledger, USAGE_STREAM};
+use meridian_sdk::v1::get_invoice_request::Format;
+use meridian_sdk::{Client, v1};
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::output::{self, Page};
+use meridian_terminal::table::Column::{Number, Text};
+use meridian_terminal::{human, timestamp, table};
+use meridian_types::TenantName;
+use serde_json::{Value, json};
+
+use super::page;
+use super::selector::{self, InvoiceSelector};
+use crate::common::{ConnectionArgs, to_failure};
+
+/// Options shared by `invoice replay` and `invoice explain`.
+#[derive(Debug, Args)]
+struct AuditArgs {
+    /// Recompute the invoice on a node instead of locally. Use this if you cannot read system/usage, for example as an organisation
+    /// owner.
+    #[arg(long, visible_alias = "server-side")]
+    at_node: bool,
+    /// Read system/usage from this region. Default: any region.
+    #[arg(long, value_name = "REGION")]
+    region: Option<String>,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    asked: ConnectionArgs,
+}
+
+/// Arguments for `invoice replay`.
+#[derive(Debug, Args)]
+pub struct Replay {
+    #[command(flatten)]
+    which: InvoiceSelector,
+    #[command(flatten)]
+    how: AuditArgs,
+}
+
+/// Arguments for `invoice explain`.
+#[derive(Debug, Args)]
+pub struct Explain {
+    #[command(flatten)]
+    which: InvoiceSelector,
+    /// Invoice line number.
+    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
+    line: u32,
+    /// Maximum number of usage frames to show, up to 10,000. The sum always covers all frames.
+    #[arg(long, value_name = "NUMBER", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    limit: u32,
+    /// Show the next page, using the token that the previous command printed.
+    #[arg(long, value_name = "TOKEN", visible_alias = "page-token")]
+    after: Option<String>,
+    #[command(flatten)]
+    how: AuditArgs,
+}
+
+/// Checks that the caller can read the usage stream. Access to an invoice does not imply access to the usage of all
+/// tenants.
+async fn check_usage_access(client: &Client) -> Result<(), Failure> {
+    let stream = format!("{}/{USAGE_STREAM}", TenantName::system());
+    if client
+        .admin()
+        .check_access(None, Permission::Consume.as_str(), &stream)
+        .await
+        .map_err(to_failure)?
+        .allowed
+    {
+        return Ok(());
+    }
+    let message = format!(
+        "cannot read stream {stream} (the usage of all tenants): permission denied; add --at-node to run \
+         the computation on a node"
+    );
+    Err(Failure { exit: Exit::Rejected, message })
+}
+
+/// Rebuilds the ledger as it was when the invoice was drafted.
+async fn load_ledger(
+    client: &Client,
+    invoice: &v1::Invoice,
+    on_entry: &mut dyn FnMut(LedgerEvent),
+) -> Result<Ledger, Failure> {
+    let cut = invoice.cut.clone().unwrap_or_default();
+    meridian_sinks::build_ledger(client, Some(&cut), on_entry).await.map_err(crate::sink::to_failure)
+}
+
+/// Runs `invoice replay`.
+pub async fn replay(Replay { which, how }: Replay) -> Outcome {
+    let client = how.asked.client_in(how.region.clone())?;
+    let admin = client.admin();
+    let sealed = selector::fetch_sealed(&admin, &which.to_ref()).await?;
+    let report = if how.at_node {
+        let invoice_ref = v1::InvoiceRef { number: sealed.number.clone(), ..Default::default() };
+        admin.check_invoice(invoice_ref).await.map_err(to_failure)?
+    } else {
+        check_usage_access(&client).await?;
+        meridian_invoice::replay(&load_ledger(&client, &sealed, &mut |_| {}).await?, &sealed)
+    };
+    let is_same = report.differences.is_empty();
+    if how.json {
+        output::json(&json!({
+            "number": report.number, "same": is_same, "at_node": how.at_node, "frames": report.frames,
+            "sealed_digest": report.sealed_digest, "replayed_digest": report.replayed_digest, "differences": report.differences,
+        }))?;
+    } else {
+        output::text(replay_page(&sealed, &report, how.at_node).text())?;
+    }
+    Ok(if is_same { Exit::Ok } else { Exit::CheckFailed })
+}
+
+fn replay_page(sealed: &v1::Invoice, report: &v1::CheckInvoiceResponse, at_node: bool) -> Page {
+    let mut page = Page::default();
+    let (location, frames) =
+        (if at_node { "on a node" } else { "locally" }, human::pluralise(report.frames, "usage frame"));
+    page.line(format_args!("{}, recomputed {location} from {frames}", page::title(sealed)));
+    page.line(format_args!("sealed:   {}", human::escape(&report.sealed_digest)));
+    page.line(format_args!("replayed: {}", human::escape(&report.replayed_digest)));
+    for difference in &report.differences {
+        page.line(format_args!("DIFFERS: {}", human::escape(difference)));
+    }
+    if report.differences.is_empty() {
+        page.line(human::escape(&format!("identical: {} {}", sealed.total, sealed.currency)));
+    }
+    page
+}
+
+/// Runs `invoice explain`.
+pub async fn explain(Explain { which, line, limit, after, how }: Explain) -> Outcome {
+    let client = how.asked.client_in(how.region.clone())?;
+    let (admin, invoice_ref) = (client.admin(), which.to_ref());
+    let invoice = selector::fetch(&admin, &invoice_ref, Format::Unspecified).await?.invoice.unwrap_or_default();
+    let request = v1::ListLineFramesRequest {
+        invoice: Some(invoice_ref),
+        line,
+        page_size: limit,
+        page_token: after.unwrap_or_default(),
+    };
+    let response = if how.at_node {
+        admin.line_frames(request).await.map_err(to_failure)?
+    } else {
+        check_usage_access(&client).await?;
+        // Only the complete ledger shows which organisation a frame belongs to. Read the stream twice instead of
+        // keeping all frames in memory.
+        let ledger = load_ledger(&client, &invoice, &mut |_| {}).await?;
+        let mut explanation =
+            LineExplainer::new(&ledger, &invoice, &request).map_err(|error| to_failure(error.into()))?;
+        drop(ledger);
+        let second_pass = load_ledger(&client, &invoice, &mut |entry| explanation.on_ledger_entry(entry)).await?;
+        explanation.finish(&second_pass)
+    };
+    if how.json { output::json(&to_json(&response)) } else { output::text(explain_page(&invoice, &response).text()) }?;
+    if !how.json && !response.next_page_token.is_empty() {
+        eprintln!("to see more frames, add --after {}", human::escape(&response.next_page_token));
+    }
+    Ok(if frames_match_line(&response) { Exit::Ok } else { Exit::CheckFailed })
+}
+
+/// Returns whether the frames sum to the line's quantity. A line without a meter, such as a credit, has no frames.
+fn frames_match_line(response: &v1::ListLineFramesResponse) -> bool {
+    let is_zero = |quantity: &str| ["", "0"].contains(&quantity);
+    response.line.as_ref().is_some_and(|line| {
+        line.counted == response.counted || (is_zero(&line.counted) && is_zero(&response.counted))
+    })
+}
+
+fn explain_page(invoice: &v1::Invoice, response: &v1::ListLineFramesResponse) -> Page {
+    let (mut page, line) = (Page::default(), response.line.clone().unwrap_or_default());
+    page.line(format_args!("{}\n", page::title(invoice)));
+    page::add_lines_table(&mut page, std::slice::from_ref(&line), &invoice.currency);
+    line.steps.iter().for_each(|step| page.line(format_args!("      {}", human::escape(step))));
+    page.line("");
+    if response.count == 0 && frames_match_line(response) {
+        page.line("no usage frames contribute to this line");
+        return page;
+    }
+    let unit = line.meter.parse::<meridian_rating::Meter>().map_or("counted", |meter| meter.unit());
+    let rows = response.frames.iter().cloned().map(|frame| {
+        // A row that no frame contributed, such as a day moved to another organisation, has no stream position.
+        let position = frame.origin.map(|origin| {
+            let incarnation_suffix =
+                if origin.incarnation > 1 { format!("@{}", origin.incarnation) } else { String::new() };
+            [format!("{}{incarnation_suffix}", frame.region), frame.offset.to_string(), timestamp::format_utc(frame.window_ms)]
+        });
+        let details = [frame.tenant, frame.stream, frame.counted, frame.source];
+        position.unwrap_or_default().into_iter().chain(details).collect()
+    });
+    let columns = [
+        Text("region"),
+        Number("offset"),
+        Text("window"),
+        Text("tenant"),
+        Text("stream"),
+        Number(unit),
+        Text("source"),
+    ];
+    table::append(&mut page, &columns, rows);
+    let verdict = if frames_match_line(response) {
+        "which matches the line".to_owned()
+    } else {
+        format!("MISMATCH: the line has {}", line.counted)
+    };
+    page.line(human::escape(&format!(
+        "sum of {}: {} {unit}, {verdict}",
+        human::pluralise(response.count, "row"),
+        response.counted
+    )));
+    page
+}
+
+fn to_json(response: &v1::ListLineFramesResponse) -> Value {
+    let frames = response.frames.iter().map(|frame| {
+        json!({
+            "origin": frame.origin.map(page::origin_json), "offset": frame.offset, "region": frame.region, "window_ms": frame.window_ms,
+            "tenant": frame.tenant, "stream": frame.stream, "counted": frame.counted, "source": frame.source,
+        })
+    });
+    json!({
+        "line": response.line.as_ref().map(page::line_json), "frames": frames.collect::<Value>(), "count": response.count, "counted": response.counted,
+        "sums_up": frames_match_line(response), "after": response.next_page_token,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn differing_replay_is_not_reported_as_identical() {
+        let sealed = v1::Invoice {
+            number: "INV-000001".into(),
+            total: "1.50".into(),
+            currency: "EUR".into(),
+            ..Default::default()
+        };
+        let mut report = v1::CheckInvoiceResponse { frames: 1200, ..Default::default() };
+        let page = replay_page(&sealed, &report, false);
+        assert!(
+            page.text().contains("locally from 1,200 usage frames")
+                && page.text().ends_with("identical: 1.50 EUR\n")
+        );
+        report.differences.push("line 2: 1.40 and 1.50".into());
+        let page = replay_page(&sealed, &report, true);
+        assert!(
+            page.text().contains("on a node") && page.text().ends_with("DIFFERS: line 2: 1.40 and 1.50\n")
+        );
+    }
+
+    #[test]
+    fn reports_mismatch_between_frames_and_line() {
+        let line = v1::InvoiceLine {
+            meter: "ingress".into(),
+            counted: "70".into(),
+            steps: vec!["10 free".into()],
+            ..Default::default()
+        };
+        let frame =
+            v1::LineFrame { region: "us".into(), offset: 4, counted: "70".into(), ..Default::default() };
+        let mut response = v1::ListLineFramesResponse {
+            line: Some(line),
+            frames: vec![frame],
+            count: 1,
+            counted: "70".into(),
+            ..Default::default()
+        };
+        let text =
+            |response: &v1::ListLineFramesResponse| explain_page(&v1::Invoice::default(), response).text().to_owned();
+        assert!(
+            text(&response).contains("      10 free\n")
+                && text(&response).ends_with("sum of 1 row: 70 bytes, which matches the line\n")
+        );
+        response.counted = "69".into();
+        assert!(!frames_match_line(&response) && text(&response).ends_with("69 bytes, MISMATCH: the line has 70\n"));
+        let credit = v1::ListLineFramesResponse {
+            line: Some(v1::InvoiceLine::default()),
+            counted: "0".into(),
+            ..Default::default()
+        };
+        assert!(frames_match_line(&credit) && text(&credit).ends_with("no usage frames contribute to this line\n"));
+    }
+}

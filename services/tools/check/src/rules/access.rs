@@ -1,0 +1,160 @@
+//! Checks for refused or expiring certificates, and for externally reachable listeners without encryption or authentication.
+
+use std::time::Duration;
+
+use meridian_node::config::{NodeConfig, PeerMode};
+use meridian_sdk::v1::CertificateEnd;
+use meridian_terminal::{human, timestamp};
+
+use super::super::facts::{ClusterFacts, NodeFacts};
+use super::super::finding::{Check, Finding, Verdict};
+
+/// Remaining certificate lifetime below which the check warns. Matches the alert rule.
+const EXPIRY_WARNING: Duration = Duration::from_secs(7 * 24 * 3600);
+const EXPIRY_PROBLEM: Duration = Duration::from_secs(24 * 3600);
+
+pub fn check_certificates(facts: &ClusterFacts) -> Vec<Finding> {
+    let check_node = |node: &NodeFacts| {
+        let condition = node.condition()?;
+        // Use the node's own clock, since the node validates certificates against it.
+        let now = condition.answered_at_ms;
+        // An expired certificate is refused too, and has its own finding.
+        let is_rejected = |certificate: &&CertificateEnd| !certificate.refusal.is_empty() && certificate.expires_at_ms > now;
+        if let Some(CertificateEnd { listener, refusal, .. }) = condition.certificates.iter().find(is_rejected)
+        {
+            let message = format!("the certificate of the {listener} listener is rejected: {refusal}");
+            let finding =
+                Finding::new(Check::Certificates, Verdict::Problem, message).at_node(&node.info.region, node.info.id);
+            return Some(finding.with_advice(
+                "Replace the certificate files; the node reloads them automatically",
+                "docs/operate/tls.md#rotate-certificates",
+            ));
+        }
+        let earliest = condition.certificates.iter().min_by_key(|certificate| certificate.expires_at_ms)?;
+        Some(check_expiry(node, earliest, now))
+    };
+    facts.nodes.iter().filter_map(check_node).collect()
+}
+
+fn check_expiry(node: &NodeFacts, certificate: &CertificateEnd, now: u64) -> Finding {
+    let remaining = Duration::from_millis(certificate.expires_at_ms.saturating_sub(now));
+    let verdict = match remaining {
+        remaining if remaining < EXPIRY_PROBLEM => Verdict::Problem,
+        remaining if remaining < EXPIRY_WARNING => Verdict::Warning,
+        _ => Verdict::Ok,
+    };
+    let kind = if certificate.is_ca { "CA" } else { "certificate" };
+    let (listener, expires_at) = (&certificate.listener, timestamp::format_utc(certificate.expires_at_ms));
+    let message = if remaining.is_zero() {
+        format!("the {kind} of the {listener} listener expired at {expires_at}")
+    } else {
+        format!("the {kind} of the {listener} listener expires in {}, at {expires_at}", human::approx_time(remaining))
+    };
+    Finding::new(Check::Certificates, verdict, message)
+        .at_node(&node.info.region, node.info.id)
+        .with_measurement(remaining.as_secs_f64(), EXPIRY_WARNING.as_secs_f64(), "seconds")
+        .with_advice(
+            "Replace the certificate files; the node reloads them automatically",
+            "docs/operate/tls.md#rotate-certificates",
+        )
+}
+
+pub fn check_listeners(facts: &ClusterFacts) -> Vec<Finding> {
+    let check_node = |node: &NodeFacts| {
+        let details = match node.settings() {
+            Some(settings) => find_exposures(settings),
+            None if node.report().is_some() => {
+                let details = "cannot check the node's settings: this version of the CLI does not recognise some of them";
+                vec![(
+                    Verdict::Warning,
+                    details.to_owned(),
+                    "Use the latest version of the CLI",
+                    "docs/operate/upgrading.md#upgrading",
+                )]
+            }
+            None => return Vec::new(),
+        };
+        let finding = |(verdict, details, advice, manual)| {
+            Finding::new(Check::Access, verdict, details)
+                .at_node(&node.info.region, node.info.id)
+                .with_advice(advice, manual)
+        };
+        let findings: Vec<Finding> = details.into_iter().map(finding).collect();
+        if findings.is_empty() {
+            let details = "all non-loopback listeners use TLS, and clients must authenticate";
+            return vec![Finding::new(Check::Access, Verdict::Ok, details).at_node(&node.info.region, node.info.id)];
+        }
+        findings
+    };
+    facts.nodes.iter().flat_map(check_node).collect()
+}
+
+/// Returns the verdict, message, advice and manual link for each insecure setting.
+fn find_exposures(settings: &NodeConfig) -> Vec<(Verdict, String, &'static str, &'static str)> {
+    let NodeConfig { listen, tls, auth, raft, .. } = settings;
+    let is_exposed = |listener: &str| {
+        let mut listeners = listen.all().into_iter();
+        listeners.any(|(name, address)| name == listener && !address.ip().is_loopback())
+    };
+    let client_listener = ["client", "kafka"].into_iter().find(|listener| is_exposed(listener));
+    let mut exposures = Vec::new();
+    if let Some(listener) = client_listener.filter(|_| !auth.required) {
+        let address = listen.kafka.filter(|_| listener == "kafka").unwrap_or(listen.client);
+        exposures.push((
+            Verdict::Problem,
+            format!("authentication is disabled: anyone who can reach {address} can read, publish and delete everything"),
+            "Enable authentication: set auth.required = true",
+            "docs/operate/security.md#enable-authentication-on-a-running-cluster",
+        ));
+    }
+    if client_listener.is_some() && !tls.requires_tls("client") {
+        let message = match tls.effective_client_mode() {
+            Some(_) => "the client listener also accepts plaintext connections",
+            None => "the client listener has no certificate: events and API keys are sent unencrypted",
+        };
+        exposures.push((
+            Verdict::Warning,
+            message.to_owned(),
+            "Enable TLS on the listener",
+            "docs/operate/tls.md#enable-tls-for-clients",
+        ));
+    }
+    if is_exposed("peer") && !tls.requires_tls("peer") {
+        // A node that is migrating to TLS still accepts plaintext connections.
+        let (verdict, message) = match tls.effective_peer_mode() {
+            Some(PeerMode::Allow | PeerMode::Prefer) => {
+                (Verdict::Warning, "the peer listener also accepts plaintext connections")
+            }
+            _ => (
+                Verdict::Problem,
+                "the peer listener has no certificate: anyone who can reach the listener has full access",
+            ),
+        };
+        let advice = "Enable mutual TLS (mTLS) between nodes, or restrict that network to the nodes";
+        exposures.push((
+            verdict,
+            message.to_owned(),
+            advice,
+            "docs/operate/tls.md#enable-mtls-on-a-running-cluster",
+        ));
+    }
+    if is_exposed("admin") && !tls.requires_tls("admin") {
+        let message = "the admin listener has no certificate: logins and metrics are sent unencrypted";
+        exposures.push((
+            Verdict::Warning,
+            message.to_owned(),
+            "Enable TLS on the listener",
+            "docs/operate/security.md#ports-and-firewall-rules",
+        ));
+    }
+    if raft.test_switch {
+        let message = "raft.test_switch is enabled: anyone who can reach the admin listener can stop the node's Raft group";
+        exposures.push((
+            Verdict::Problem,
+            message.to_owned(),
+            "Remove the setting; it is only for tests",
+            "docs/operate/security.md#other-security-settings",
+        ));
+    }
+    exposures
+}

@@ -1,0 +1,353 @@
+//! The JSON form of an event with its metadata, which `consume --with-metadata` prints and `publish` accepts.
+
+use std::collections::HashMap;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use bytes::Bytes;
+use meridian_sdk::{ConsumedEvent, Event, Gap, Header};
+use meridian_terminal::timestamp;
+use meridian_types::{RegionId, Timestamp};
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::value::RawValue;
+
+use crate::fields::{ValueError, from_json_error, raw_to_bytes};
+
+/// Region names by ID.
+pub type RegionNames = HashMap<RegionId, String>;
+
+fn region_name(regions: &RegionNames, region: RegionId) -> &str {
+    regions.get(&region).map_or("?", String::as_str)
+}
+
+/// An event in JSON output. A key or value that is not UTF-8 is printed in a `_base64` field.
+#[derive(Serialize)]
+pub struct EventRow<'a> {
+    partition: u32,
+    origin: &'a str,
+    #[serde(skip_serializing_if = "is_first")]
+    incarnation: u16,
+    offset: u64,
+    /// Formatted as `milliseconds.counter`. It is a string because JSON readers that use doubles would lose precision.
+    hlc: String,
+    timestamp: u64,
+    #[serde(flatten)]
+    key: Key<'a>,
+    #[serde(flatten)]
+    value: Value<'a>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    headers: Vec<HeaderRow<'a>>,
+    /// Set for a group member if another member may already have processed the event.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub may_be_repeated: bool,
+}
+
+#[derive(Serialize)]
+enum Key<'a> {
+    #[serde(rename = "key")]
+    Text(Option<&'a str>),
+    #[serde(rename = "key_base64")]
+    Base64(String),
+}
+
+#[derive(Serialize)]
+enum Value<'a> {
+    #[serde(rename = "value")]
+    Text(Option<&'a str>),
+    #[serde(rename = "value_base64")]
+    Base64(String),
+}
+
+#[derive(Serialize)]
+struct HeaderRow<'a> {
+    name: &'a str,
+    #[serde(flatten)]
+    value: Value<'a>,
+}
+
+/// A range of lost offsets in JSON output.
+#[derive(Serialize)]
+pub struct GapRow<'a> {
+    gap: bool,
+    partition: u32,
+    origin: &'a str,
+    first: u64,
+    next: u64,
+    reason: &'a str,
+}
+
+fn is_first(incarnation: &u16) -> bool {
+    *incarnation == 1
+}
+
+fn text_or_base64<'a, T>(
+    bytes: Option<&'a [u8]>,
+    text: impl FnOnce(Option<&'a str>) -> T,
+    base64: impl FnOnce(String) -> T,
+) -> T {
+    match bytes.map(std::str::from_utf8) {
+        None => text(None),
+        Some(Ok(value)) => text(Some(value)),
+        Some(Err(_)) => base64(BASE64.encode(bytes.unwrap_or_default())),
+    }
+}
+
+impl<'a> EventRow<'a> {
+    pub fn new(event: &'a ConsumedEvent, regions: &'a RegionNames) -> Self {
+        let headers = event.headers.iter().map(|header| HeaderRow {
+            name: &header.key,
+            value: text_or_base64(header.value.as_deref(), Value::Text, Value::Base64),
+        });
+        Self {
+            partition: event.lane.partition.0,
+            origin: region_name(regions, event.lane.origin.region),
+            incarnation: event.lane.origin.incarnation.0,
+            offset: event.offset.0,
+            hlc: event.hlc.to_string(),
+            timestamp: event.timestamp.0,
+            key: text_or_base64(event.key.as_deref(), Key::Text, Key::Base64),
+            value: text_or_base64(event.value.as_deref(), Value::Text, Value::Base64),
+            headers: headers.collect(),
+            may_be_repeated: false,
+        }
+    }
+}
+
+impl<'a> GapRow<'a> {
+    pub fn new(gap: &'a Gap, regions: &'a RegionNames) -> Self {
+        Self {
+            gap: true,
+            partition: gap.lane.partition.0,
+            origin: region_name(regions, gap.lane.origin.region),
+            first: gap.first.0,
+            next: gap.next.0,
+            reason: &gap.reason,
+        }
+    }
+}
+
+/// An event in JSON input. The position fields are accepted but ignored.
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+struct InputRow<'a> {
+    partition: Option<IgnoredAny>,
+    origin: Option<IgnoredAny>,
+    incarnation: Option<IgnoredAny>,
+    offset: Option<IgnoredAny>,
+    hlc: Option<IgnoredAny>,
+    #[serde(borrow, deserialize_with = "as_it_stands")]
+    timestamp: Option<&'a RawValue>,
+    #[serde(borrow, deserialize_with = "as_it_stands")]
+    key: Option<&'a RawValue>,
+    key_base64: Option<String>,
+    #[serde(borrow, deserialize_with = "as_it_stands")]
+    value: Option<&'a RawValue>,
+    value_base64: Option<String>,
+    #[serde(borrow)]
+    headers: Vec<InputHeader<'a>>,
+    may_be_repeated: Option<IgnoredAny>,
+    gap: bool,
+    first: Option<IgnoredAny>,
+    next: Option<IgnoredAny>,
+    reason: Option<IgnoredAny>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct InputHeader<'a> {
+    name: String,
+    #[serde(borrow, default, deserialize_with = "as_it_stands")]
+    value: Option<&'a RawValue>,
+    #[serde(default)]
+    value_base64: Option<String>,
+}
+
+/// Captures the raw JSON, so that an explicit null differs from a missing field.
+fn as_it_stands<'de, D: Deserializer<'de>>(json: D) -> Result<Option<&'de RawValue>, D::Error> {
+    <&RawValue>::deserialize(json).map(Some)
+}
+
+/// Returns whether `text` is a complete row of `consume --with-metadata` output.
+pub fn is_metadata_row(text: &[u8]) -> bool {
+    let Ok(row) = serde_json::from_slice::<InputRow<'_>>(text) else { return false };
+    let is_event = row.offset.is_some()
+        && row.hlc.is_some()
+        && row.timestamp.is_some()
+        && row.key.is_some() != row.key_base64.is_some()
+        && row.value.is_some() != row.value_base64.is_some();
+    text.starts_with(b"{")
+        && row.partition.is_some()
+        && row.origin.is_some()
+        && (is_event || (row.gap && row.reason.is_some()))
+}
+
+/// Parses a row into an event, or returns `None` for a gap. A string key or value is used as its contents, null as
+/// absent, and other JSON unchanged.
+pub fn parse(text: &[u8]) -> Result<Option<Event>, ValueError> {
+    let text = std::str::from_utf8(text).map_err(|error| ValueError::Utf8(error.valid_up_to() + 1))?;
+    if !text.trim_start().starts_with('{') {
+        return row_error("not a JSON object");
+    }
+    let row: InputRow<'_> = serde_json::from_str(text).map_err(|error| from_json_error(&error))?;
+    if row.gap {
+        return Ok(None);
+    }
+    if row.value.is_none() && row.value_base64.is_none() {
+        return row_error("missing field \"value\"; use \"value\":null for an event without a value");
+    }
+    let headers = row.headers.into_iter().map(|header| {
+        let value = decode_bytes(header.value, header.value_base64)?;
+        Ok(Header { key: header.name, value })
+    });
+    Ok(Some(Event {
+        key: decode_bytes(row.key, row.key_base64)?,
+        value: decode_bytes(row.value, row.value_base64)?,
+        headers: headers.collect::<Result<_, ValueError>>()?,
+        timestamp: row.timestamp.map(parse_timestamp).transpose()?.flatten(),
+        partition: None,
+    }))
+}
+
+fn row_error<T>(reason: impl Into<String>) -> Result<T, ValueError> {
+    Err(ValueError::Row(reason.into()))
+}
+
+fn decode_bytes(text: Option<&RawValue>, base64: Option<String>) -> Result<Option<Bytes>, ValueError> {
+    match (text, base64) {
+        (Some(_), Some(_)) => row_error("a key or value is given both as text and in base64; use only one form"),
+        (Some(text), None) => raw_to_bytes(text),
+        (None, Some(base64)) => match BASE64.decode(&base64) {
+            Ok(bytes) => Ok(Some(Bytes::from(bytes))),
+            Err(error) => row_error(format!("invalid base64 {base64:?}: {error}")),
+        },
+        (None, None) => Ok(None),
+    }
+}
+
+/// Parses a row's timestamp. A number is always in milliseconds, as `consume` prints it.
+fn parse_timestamp(raw: &RawValue) -> Result<Option<Timestamp>, ValueError> {
+    if let Ok(ms) = raw.get().parse() {
+        return Ok(Some(Timestamp(ms)));
+    }
+    let Some(text) = raw_to_bytes(raw)? else { return Ok(None) };
+    match timestamp::parse_absolute(&String::from_utf8_lossy(&text)) {
+        Ok(time) => Ok(Some(time)),
+        Err(reason) => row_error(format!("field \"timestamp\": {reason}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_types::{Hlc, Lane, Offset, Origin, Partition, StreamId};
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn event(key: Option<&[u8]>, value: Option<&[u8]>, headers: Vec<Header>) -> ConsumedEvent {
+        ConsumedEvent {
+            lane: Lane { stream: StreamId(1), partition: Partition(2), origin: Origin::first(RegionId(3)) },
+            offset: Offset(4),
+            hlc: Hlc((5 << 16) | 6),
+            timestamp: Timestamp(7),
+            key: key.map(Bytes::copy_from_slice),
+            value: value.map(Bytes::copy_from_slice),
+            headers,
+        }
+    }
+
+    fn to_json(event: &ConsumedEvent) -> String {
+        let regions = RegionNames::from([(RegionId(3), "ap".to_owned())]);
+        serde_json::to_string(&EventRow::new(event, &regions)).unwrap()
+    }
+
+    #[test]
+    fn serialises_text_and_base64_fields() {
+        let mut event = event(None, Some(br#"{"a":"b"}"#), vec![]);
+        assert_eq!(
+            to_json(&event),
+            r#"{"partition":2,"origin":"ap","offset":4,"hlc":"5.6","timestamp":7,"key":null,"value":"{\"a\":\"b\"}"}"#
+        );
+        event.key = Some(Bytes::from_static(b"\xff"));
+        event.value = None;
+        event.headers.push(Header { key: "h".into(), value: Some(Bytes::from_static(b"v")) });
+        event.lane.origin.incarnation.0 = 2;
+        assert_eq!(
+            to_json(&event),
+            r#"{"partition":2,"origin":"ap","incarnation":2,"offset":4,"hlc":"5.6","timestamp":7,"key_base64":"/w==","value":null,"headers":[{"name":"h","value":"v"}]}"#
+        );
+    }
+
+    #[test]
+    fn parses_hand_written_rows() {
+        let parse = |text: &str| parse(text.as_bytes()).map(Option::unwrap);
+        let full = parse(
+            r#"{"key":7,"value":{"a": 1},"timestamp":"2024-03-04T12:00:00Z","headers":[{"name":"h"},{"name":"h","value":""}]}"#,
+        );
+        let headers = [None, Some(Bytes::new())].map(|value| Header { key: "h".into(), value }).to_vec();
+        let expected = Event {
+            key: Some(Bytes::from("7")),
+            value: Some(Bytes::from(r#"{"a": 1}"#)),
+            headers,
+            timestamp: Some(Timestamp(1_709_553_600_000)),
+            partition: None,
+        };
+        assert_eq!(full, Ok(expected));
+        assert_eq!(parse(r#"{"key":"a","value":null}"#), Ok(Event::default().with_key("a")));
+        for (bad, fragment) in [
+            (r#"{"key":"a"}"#, "value"),
+            (r#"{"value":1,"vlaue":2}"#, "vlaue"),
+            (r#"{"value":1,"value_base64":"AA=="}"#, "base64"),
+            (r#"{"value_base64":"?"}"#, "base64"),
+            (r#"{"value":1,"timestamp":"noon"}"#, "timestamp"),
+            ("[1]", "invalid event (expected the format of consume"),
+        ] {
+            let message = parse(bad).unwrap_err().to_string();
+            assert!(message.contains(fragment), "{bad}: {message}");
+        }
+    }
+
+    #[test]
+    fn detects_rows_and_skips_gaps() {
+        let event = event(Some(b"k"), None, vec![]);
+        assert!(is_metadata_row(to_json(&event).as_bytes()));
+        let regions = RegionNames::new();
+        let mut row = EventRow::new(&event, &regions);
+        row.may_be_repeated = true;
+        let marked = serde_json::to_string(&row).unwrap();
+        assert!(marked.ends_with(r#""may_be_repeated":true}"#) && is_metadata_row(marked.as_bytes()), "{marked}");
+        let gap = Gap { lane: event.lane, first: Offset(1), next: Offset(2), reason: "gone".into() };
+        let gap = serde_json::to_string(&GapRow::new(&gap, &regions)).unwrap();
+        assert!(is_metadata_row(gap.as_bytes()));
+        assert_eq!(parse(gap.as_bytes()), Ok(None));
+        for other in [r#"{"key":"a","value":1}"#, r#"{"partition":1,"origin":"ap","offset":2}"#, "1", "{}"] {
+            assert!(!is_metadata_row(other.as_bytes()), "{other}");
+        }
+    }
+
+    fn optional_bytes() -> impl Strategy<Value = Option<Vec<u8>>> {
+        let text = ".{0,12}".prop_map(String::into_bytes);
+        prop_oneof![Just(None), text.prop_map(Some), prop::collection::vec(any::<u8>(), 0..12).prop_map(Some)]
+    }
+
+    proptest! {
+        /// Publishing a printed row reproduces the same event.
+        #[test]
+        fn event_round_trips(
+            key in optional_bytes(),
+            value in optional_bytes(),
+            headers in prop::collection::vec(("[a-c]|.{0,5}", optional_bytes()), 0..4),
+            time in prop_oneof![any::<u64>(), 0..10_u64],
+        ) {
+            let headers: Vec<Header> =
+                headers.into_iter().map(|(key, value)| Header { key, value: value.map(Bytes::from) }).collect();
+            let mut event = event(key.as_deref(), value.as_deref(), headers);
+            event.timestamp = Timestamp(time);
+            let row = to_json(&event);
+            prop_assert!(is_metadata_row(row.as_bytes()));
+            let ConsumedEvent { key, value, headers, .. } = event;
+            let expected = Event { key, value, headers, timestamp: Some(Timestamp(time)), partition: None };
+            prop_assert_eq!(parse(row.as_bytes()), Ok(Some(expected)));
+        }
+    }
+}

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::ack_tracker::AckTracker;
 use crate::error::BenchError;
 use crate::jetstream::{self, JetStream};
 use crate::kafka::{self, Kafka};
-use crate::meridian::{self, UnaryPublisher, StreamingPublisher, SdkPublisher, MeridianCluster};
-use crate::plan::{Topology, BatchMode, System};
+use crate::meridian::{self, MeridianCluster, SdkPublisher, StreamingPublisher, UnaryPublisher};
+use crate::plan::{BatchMode, System, Topology};
 use crate::site::Site;
-use crate::ack_tracker::AckTracker;
 use crate::tools::Tools;
 use crate::usage::NodeProcess;
 
@@ -59,9 +59,9 @@ impl Cluster {
             return Err(BenchError::other("peers are measured with one node a region"));
         }
         Ok(match system {
-            System::Meridian(security) => {
-                Self::Meridian(MeridianCluster::start(tools.meridian(), security, topology, sites, dir).await?)
-            }
+            System::Meridian(security) => Self::Meridian(
+                MeridianCluster::start(tools.meridian(), security, topology, sites, dir).await?,
+            ),
             System::JetStream(sync) => {
                 let options = jetstream::Options { sync };
                 Self::JetStream(JetStream::start(tools.jetstream()?, options, sites, dir).await?)
@@ -170,15 +170,24 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if it cannot connect or the system does not support the batch mode.
-    pub async fn sender(&self, stream: &str, batching: BatchMode, tracker: Arc<AckTracker>) -> Result<Sender, BenchError> {
+    pub async fn sender(
+        &self,
+        stream: &str,
+        batching: BatchMode,
+        tracker: Arc<AckTracker>,
+    ) -> Result<Sender, BenchError> {
         let unsupported = || Err(BenchError::other("only Meridian is measured in this shape"));
         Ok(match self {
             Self::Meridian(cluster) => {
                 let first = &cluster.regions()[0];
                 match batching {
                     BatchMode::Batched => Sender::Sdk(SdkPublisher::new(first, stream, None, tracker).await?),
-                    BatchMode::Batches(bytes) => Sender::Sdk(SdkPublisher::new(first, stream, Some(bytes), tracker).await?),
-                    BatchMode::Single => Sender::Messages(StreamingPublisher::new(first, stream, tracker).await?),
+                    BatchMode::Batches(bytes) => {
+                        Sender::Sdk(SdkPublisher::new(first, stream, Some(bytes), tracker).await?)
+                    }
+                    BatchMode::Single => {
+                        Sender::Messages(StreamingPublisher::new(first, stream, tracker).await?)
+                    }
                     BatchMode::Call => Sender::Calls(UnaryPublisher::new(first, stream, tracker).await?),
                 }
             }
@@ -334,8 +343,16 @@ mod tests {
         let binary = meridian_chaos_live::binary::meridian().unwrap();
         let (sites, data_dir) = (crate::site::loopback(Topology::TwoRegions), dir.path().join("world"));
         let settings = "\n[storage]\nretention_check_every = \"100ms\"\n";
-        let meridian =
-            MeridianCluster::start_with(&binary, Security::Off, Topology::TwoRegions, &sites, data_dir, settings).await.unwrap();
+        let meridian = MeridianCluster::start_with(
+            &binary,
+            Security::Off,
+            Topology::TwoRegions,
+            &sites,
+            data_dir,
+            settings,
+        )
+        .await
+        .unwrap();
         let mut cluster = Cluster::Meridian(meridian);
         // The test publishes about 18 KB.
         cluster.set_retention_bytes(4 << 10).unwrap();
@@ -343,7 +360,9 @@ mod tests {
         publish(&cluster, BatchMode::Single, 0..EVENTS_PER_LOAD).await;
         let meridian = cluster.meridian().unwrap();
         let started = Instant::now();
-        while meridian.mirrored_count(STREAM).await.unwrap() < EVENTS_PER_LOAD || meridian.stored_count(1, STREAM).await.unwrap() == EVENTS_PER_LOAD {
+        while meridian.mirrored_count(STREAM).await.unwrap() < EVENTS_PER_LOAD
+            || meridian.stored_count(1, STREAM).await.unwrap() == EVENTS_PER_LOAD
+        {
             assert!(started.elapsed() < DEFAULT_TIMEOUT, "nothing goes");
             sleep(Duration::from_millis(20)).await;
         }
@@ -356,7 +375,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let binary = meridian_chaos_live::binary::meridian().unwrap();
         let (sites, data_dir) = (crate::site::loopback(Topology::TwoRegions), dir.path().join("world"));
-        let meridian = MeridianCluster::start(&binary, Security::On, Topology::TwoRegions, &sites, data_dir).await.unwrap();
+        let meridian = MeridianCluster::start(&binary, Security::On, Topology::TwoRegions, &sites, data_dir)
+            .await
+            .unwrap();
         let region = &meridian.regions()[0];
         let tls = TlsOptions::default().with_ca(&region.credentials.as_ref().unwrap().ca);
         let anonymous = Client::connect(vec![region.endpoint.clone()], ClientOptions::default()).unwrap();

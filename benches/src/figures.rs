@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::error::{BenchError, io};
 use crate::measure::Bench;
-use crate::plan::{Bound, Timings, System};
+use crate::plan::{Bound, System, Timings};
 use crate::text::Table;
 use crate::tools::Tools;
 
@@ -103,7 +103,12 @@ impl FigureSet {
         std::fs::create_dir_all(&dir).map_err(io(format!("make the folder {}", dir.display())))?;
         let dir = dir.canonicalize().map_err(io("find the folder"))?;
         let scale = Scale(scale);
-        let timings = Timings { warm_up: scale.duration(3.0), measured: scale.duration(30.0), limit_probe: scale.duration(2.0), turns: 1 };
+        let timings = Timings {
+            warm_up: scale.duration(3.0),
+            measured: scale.duration(30.0),
+            limit_probe: scale.duration(2.0),
+            turns: 1,
+        };
         let (cluster_dir, table) =
             (dir.join("world"), Table::new(&["figure", "measured", "beside", "compared", "to be"]));
         Ok(Self { names, scale, tools, timings, dir, cluster_dir, table })

@@ -12,12 +12,12 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::DEFAULT_TIMEOUT;
+use crate::ack_tracker::{AckTracker, PublishStats};
 use crate::cluster::Sender;
 use crate::error::BenchError;
 use crate::latency::Latencies;
 use crate::pace::{EventGenerator, Pace, Stamp};
 use crate::plan::{PublishLoad, Timings};
-use crate::ack_tracker::{PublishStats, AckTracker};
 
 /// Nice value of the open-loop sender thread, which would fall behind on a fully loaded machine. It has no effect if
 /// the user may not raise priorities.

@@ -3,11 +3,12 @@
 //! Writes JSON records, a Markdown report and charts. A run in which an event was lost, duplicated or differs between
 //! regions produces no result.
 
+mod ack_tracker;
 mod billing;
 mod cluster;
+mod disk_baseline;
 mod error;
 mod figures;
-mod disk_baseline;
 mod groups;
 mod jetstream;
 mod kafka;
@@ -31,7 +32,6 @@ mod rows;
 mod run;
 mod server;
 mod site;
-mod ack_tracker;
 mod text;
 mod tools;
 mod usage;

@@ -9,14 +9,14 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use crate::DEFAULT_TIMEOUT;
+use crate::ack_tracker::{AckTracker, PublishStats};
 use crate::cluster::Cluster;
 use crate::error::BenchError;
 use crate::load;
-use crate::plan::{Preload, Case, Topology, PublishLoad, BatchMode, Timings, VALUE_BYTES, WINDOW, Workload};
+use crate::plan::{BatchMode, Case, Preload, PublishLoad, Timings, Topology, VALUE_BYTES, WINDOW, Workload};
 use crate::read::{self, ReadStats};
 use crate::record::Outcome;
 use crate::site::Site;
-use crate::ack_tracker::{PublishStats, AckTracker};
 use crate::tools::Tools;
 use crate::usage::{CpuSnapshot, Usage, reset_peak_rss};
 use crate::wan::Wan;
@@ -70,7 +70,9 @@ impl Bench<'_> {
 
     async fn measure_at(&self, case: &Case, sites: &[Site]) -> Result<Outcome, BenchError> {
         match case.workload {
-            Workload::Append(bytes) => crate::disk_baseline::append(self.dir, bytes, self.timings.measured).await,
+            Workload::Append(bytes) => {
+                crate::disk_baseline::append(self.dir, bytes, self.timings.measured).await
+            }
             Workload::ReadFile(bytes) => crate::disk_baseline::read_once(self.dir, bytes).await,
             Workload::CopyFile(bytes) => crate::disk_baseline::copy(self.dir, bytes).await,
             Workload::Recover(bytes) => crate::recovery::recover(self, bytes).await,
@@ -106,14 +108,25 @@ impl Bench<'_> {
     }
 
     /// Runs the load at full speed on a separate stream until the rate stops rising. Returns how long that took.
-    async fn warm_up(&self, cluster: &Cluster, topology: Topology, load: PublishLoad) -> Result<Duration, BenchError> {
+    async fn warm_up(
+        &self,
+        cluster: &Cluster,
+        topology: Topology,
+        load: PublishLoad,
+    ) -> Result<Duration, BenchError> {
         cluster.create_stream(WARM_UP_STREAM).await?;
         if topology.has_mirror() {
             cluster.mirror(WARM_UP_STREAM).await?;
         }
         // Some clients and servers cannot cope with unbounded single-event messages.
         let bound = matches!(load.batching, BatchMode::Single | BatchMode::Call).then_some(WINDOW);
-        let load = PublishLoad { target_rate: None, readers: 0, window: load.window.or(bound), max_events: None, ..load };
+        let load = PublishLoad {
+            target_rate: None,
+            readers: 0,
+            window: load.window.or(bound),
+            max_events: None,
+            ..load
+        };
         let started = Instant::now();
         self.publish_until_warm(cluster, topology, load, (WARM_UP_STREAM, 0)).await?;
         let elapsed = started.elapsed();
@@ -192,7 +205,9 @@ impl Bench<'_> {
         while started.elapsed() < DEFAULT_TIMEOUT {
             let before = CpuSnapshot::take(&cluster.nodes())?;
             sleep(IDLE_WINDOW).await;
-            if before.usage(&cluster.nodes())?.server_cpu_secs() < IDLE_WINDOW.as_secs_f64() * IDLE_CPU_FRACTION {
+            if before.usage(&cluster.nodes())?.server_cpu_secs()
+                < IDLE_WINDOW.as_secs_f64() * IDLE_CPU_FRACTION
+            {
                 break;
             }
         }
@@ -305,7 +320,12 @@ impl Bench<'_> {
         })
     }
 
-    async fn wait_until_mirrored(&self, cluster: &Cluster, stream: &str, events: u64) -> Result<(), BenchError> {
+    async fn wait_until_mirrored(
+        &self,
+        cluster: &Cluster,
+        stream: &str,
+        events: u64,
+    ) -> Result<(), BenchError> {
         let (mut last_count, mut last_progress) = (0, Instant::now());
         loop {
             let count = cluster.mirrored_count(stream).await?;
@@ -363,8 +383,11 @@ fn invalid_reason(rate_fraction: Option<f64>, late_p99: Option<u64>, stolen: f64
         return Some(format!("sent at {:.0} % of the rate", rate_fraction * 100.0));
     }
     let late = late_p99.filter(|late| *late > MAX_SEND_DELAY_P99_MICROS)?;
-    let steal_note =
-        if stolen < STEAL_THRESHOLD_CORES { String::new() } else { format!("; the host took away {stolen:.2} cores") };
+    let steal_note = if stolen < STEAL_THRESHOLD_CORES {
+        String::new()
+    } else {
+        format!("; the host took away {stolen:.2} cores")
+    };
     Some(format!("sender late by {:.0} ms at p99{steal_note}", late as f64 / 1000.0))
 }
 
@@ -397,8 +420,13 @@ mod tests {
             let (load, usage) = (PublishLoad::paced(100), Usage::default());
             build_outcome(&Timings::FULL, Topology::TwoRegions, load, &published, None, usage)
         };
-        assert!((outcome_at(12).held.unwrap() - 1.0).abs() < 1e-9 && (outcome_at(24).held.unwrap() - 0.5).abs() < 1e-9);
+        assert!(
+            (outcome_at(12).held.unwrap() - 1.0).abs() < 1e-9
+                && (outcome_at(24).held.unwrap() - 0.5).abs() < 1e-9
+        );
         assert!(outcome_at(12).invalid.is_none() && outcome_at(24).invalid.is_some());
-        assert!((outcome_at(12).rate - 100.0).abs() < 1e-9 && (outcome_at(12).bytes - 102_400.0).abs() < 1e-9);
+        assert!(
+            (outcome_at(12).rate - 100.0).abs() < 1e-9 && (outcome_at(12).bytes - 102_400.0).abs() < 1e-9
+        );
     }
 }

@@ -184,7 +184,15 @@ pub enum Preload {
 impl PublishLoad {
     /// Returns a full-speed load without readers.
     pub const fn max_rate(batching: BatchMode, window: Option<usize>) -> Self {
-        Self { batching, value_bytes: VALUE_BYTES, target_rate: None, window, max_events: None, readers: 0, preload: Preload::Nothing }
+        Self {
+            batching,
+            value_bytes: VALUE_BYTES,
+            target_rate: None,
+            window,
+            max_events: None,
+            readers: 0,
+            preload: Preload::Nothing,
+        }
     }
 
     /// Returns a fixed-rate load of single events with one reader.

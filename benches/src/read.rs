@@ -80,8 +80,9 @@ pub fn runtime_for(has_many_readers: bool) -> Result<Handle, BenchError> {
     if !has_many_readers {
         return Ok(Handle::current());
     }
-    let runtime =
-        READER_RUNTIME.as_ref().map_err(|error| BenchError::other(format!("no threads for readers: {error}")))?;
+    let runtime = READER_RUNTIME
+        .as_ref()
+        .map_err(|error| BenchError::other(format!("no threads for readers: {error}")))?;
     Ok(runtime.handle().clone())
 }
 

@@ -170,7 +170,10 @@ mod tests {
         std::fs::write(&path, text).unwrap();
         let mut reopened = RecordFile::open(&path).unwrap();
         assert_eq!(reopened.all(), records.all());
-        assert!(reopened.contains("c", "r", "meridian", 2, 1.0) && !reopened.contains("c", "r", "meridian", 3, 1.0));
+        assert!(
+            reopened.contains("c", "r", "meridian", 2, 1.0)
+                && !reopened.contains("c", "r", "meridian", 3, 1.0)
+        );
         assert!(!reopened.contains("d", "r", "meridian", 1, 1.0), "of other code");
         assert!(!reopened.contains("c", "r", "meridian", 1, 2.0), "for another time");
         reopened.add(record(3)).unwrap();

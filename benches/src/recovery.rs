@@ -3,10 +3,10 @@
 use std::time::Instant;
 
 use crate::cluster::Cluster;
-use crate::error::BenchError;
 use crate::disk_baseline::drop_page_cache;
+use crate::error::BenchError;
 use crate::measure::Bench;
-use crate::plan::{Topology, Security, System, VALUE_BYTES};
+use crate::plan::{Security, System, Topology, VALUE_BYTES};
 use crate::record::Outcome;
 use crate::site::Site;
 use crate::usage::{CpuSnapshot, disk_bytes_read};

@@ -6,8 +6,8 @@ use crate::plan::Metric::{
 };
 use crate::plan::System::{JetStream, Kafka};
 use crate::plan::{
-    Preload, Bound, Case, Target, Flush, WanLink, Metric, Topology, PublishLoad, Row, Security, BatchMode, Sync, System,
-    Tuning, VALUE_BYTES, WINDOW, Workload,
+    BatchMode, Bound, Case, Flush, Metric, Preload, PublishLoad, Row, Security, Sync, System, Target,
+    Topology, Tuning, VALUE_BYTES, WINDOW, WanLink, Workload,
 };
 use crate::text::count;
 
@@ -45,7 +45,8 @@ pub fn all() -> Vec<Row> {
 /// Inserts a case with TLS and an API key after the plaintext one, with targets for its overhead.
 fn add_secure(row: &mut Row) {
     let Some(plain) = row.cases.iter().position(|case| case.system == MERIDIAN) else { return };
-    let (name, topology, workload) = (MERIDIAN_SECURE.name(), row.cases[plain].topology, row.cases[plain].workload);
+    let (name, topology, workload) =
+        (MERIDIAN_SECURE.name(), row.cases[plain].topology, row.cases[plain].workload);
     row.cases.insert(plain + 1, case(name, MERIDIAN_SECURE, topology, workload));
     let cost = |metric, bound| target(metric, MERIDIAN_SECURE.name(), MERIDIAN.name(), bound);
     let is_paced = matches!(workload, Workload::Publish(load) if load.target_rate.is_some());
@@ -144,7 +145,11 @@ fn single_region() -> Vec<Row> {
         Row {
             name: "alone-single",
             title: "Publish 1 KiB events, one a message, 1,024 under way, no mirror",
-            cases: cases_for(&[MERIDIAN, JETSTREAM_LAZY, JETSTREAM_ALWAYS], Topology::SingleNode, single(WINDOW)),
+            cases: cases_for(
+                &[MERIDIAN, JETSTREAM_LAZY, JETSTREAM_ALWAYS],
+                Topology::SingleNode,
+                single(WINDOW),
+            ),
             targets: vec![
                 meridian_target(Rate, "jetstream-always", AtLeast(60.0)),
                 meridian_target(Rate, "jetstream-lazy", AtLeast(1.5)),
@@ -171,7 +176,11 @@ fn single_region() -> Vec<Row> {
         Row {
             name: "alone-call",
             title: "Publish 1 KiB events by the unary call, 64 under way, no mirror",
-            cases: cases_for(&[MERIDIAN], Topology::SingleNode, Workload::Publish(PublishLoad::max_rate(BatchMode::Call, Some(64)))),
+            cases: cases_for(
+                &[MERIDIAN],
+                Topology::SingleNode,
+                Workload::Publish(PublishLoad::max_rate(BatchMode::Call, Some(64))),
+            ),
             targets: vec![],
             quick: false,
         },
@@ -179,8 +188,18 @@ fn single_region() -> Vec<Row> {
             name: "three-nodes",
             title: "A region of three nodes beside one: SDK batches, no mirror",
             cases: vec![
-                case("three nodes", MERIDIAN, Topology::ThreeNodes, Workload::Publish(PublishLoad::max_rate(BatchMode::Batched, None))),
-                case("one node", MERIDIAN, Topology::SingleNode, Workload::Publish(PublishLoad::max_rate(BatchMode::Batched, None))),
+                case(
+                    "three nodes",
+                    MERIDIAN,
+                    Topology::ThreeNodes,
+                    Workload::Publish(PublishLoad::max_rate(BatchMode::Batched, None)),
+                ),
+                case(
+                    "one node",
+                    MERIDIAN,
+                    Topology::SingleNode,
+                    Workload::Publish(PublishLoad::max_rate(BatchMode::Batched, None)),
+                ),
             ],
             targets: vec![target(Rate, "three nodes", "one node", AtLeast(0.0))],
             quick: false,
@@ -197,12 +216,19 @@ fn kafka_paced(topology: Topology, rate: u64) -> Case {
 
 fn lag() -> Vec<Row> {
     let row = |name, title, rate, quick, targets| {
-        let mut cases = cases_for(&[MERIDIAN, JETSTREAM_LAZY], Topology::TwoRegions, Workload::Publish(PublishLoad::paced(rate)));
+        let mut cases = cases_for(
+            &[MERIDIAN, JETSTREAM_LAZY],
+            Topology::TwoRegions,
+            Workload::Publish(PublishLoad::paced(rate)),
+        );
         cases.push(kafka_paced(Topology::TwoRegions, rate));
         Row { name, title, cases, targets, quick }
     };
     let high_rate_targets = || {
-        vec![meridian_target(LagP99, "jetstream-lazy", AtMost(0.5)), meridian_target(Memory, "jetstream-lazy", AtMost(0.5))]
+        vec![
+            meridian_target(LagP99, "jetstream-lazy", AtMost(0.5)),
+            meridian_target(Memory, "jetstream-lazy", AtMost(0.5)),
+        ]
     };
     vec![
         row(
@@ -244,7 +270,11 @@ fn lag() -> Vec<Row> {
 }
 
 fn catch_up() -> Vec<Row> {
-    let mut catching_up = cases_for(&[MERIDIAN, JETSTREAM_LAZY, KAFKA_THROUGHPUT], Topology::TwoRegions, Workload::CatchUp(BACKLOG_EVENTS));
+    let mut catching_up = cases_for(
+        &[MERIDIAN, JETSTREAM_LAZY, KAFKA_THROUGHPUT],
+        Topology::TwoRegions,
+        Workload::CatchUp(BACKLOG_EVENTS),
+    );
     let bytes = BACKLOG_EVENTS * VALUE_BYTES as u64;
     catching_up.push(case("copying a file", MERIDIAN, Topology::SingleNode, Workload::CopyFile(bytes)));
     vec![Row {
@@ -267,7 +297,10 @@ fn sizes() -> Vec<Row> {
         cases: cases_for(
             &[MERIDIAN, JETSTREAM_LAZY],
             Topology::TwoRegions,
-            Workload::Publish(PublishLoad { value_bytes, ..PublishLoad::max_rate(BatchMode::Single, Some(window)) }),
+            Workload::Publish(PublishLoad {
+                value_bytes,
+                ..PublishLoad::max_rate(BatchMode::Single, Some(window))
+            }),
         ),
         targets: vec![],
         quick: false,
@@ -289,22 +322,19 @@ fn sizes() -> Vec<Row> {
 fn wan() -> Vec<Row> {
     let link = |round_trip_ms, loss_ppm| Topology::Wan(WanLink { round_trip_ms, loss_ppm });
     let paced = |link| {
-        let mut cases = cases_for(&[MERIDIAN, JETSTREAM_LAZY], link, Workload::Publish(PublishLoad::paced(5_000)));
+        let mut cases =
+            cases_for(&[MERIDIAN, JETSTREAM_LAZY], link, Workload::Publish(PublishLoad::paced(5_000)));
         cases.push(kafka_paced(link, 5_000));
         cases
     };
-    let max = Workload::Publish(PublishLoad { readers: 1, ..PublishLoad::max_rate(BatchMode::Batched, None) });
+    let max =
+        Workload::Publish(PublishLoad { readers: 1, ..PublishLoad::max_rate(BatchMode::Batched, None) });
     vec![
         Row {
             name: "wan-80-lag",
             title: "5,000 events a second, one a message, read over 80 ms of round trip",
             cases: paced(link(80, 0)),
-            targets: vec![Target {
-                metric: AboveOneWay,
-                ours: "meridian",
-                theirs: None,
-                bound: AtMost(1.5),
-            }],
+            targets: vec![Target { metric: AboveOneWay, ours: "meridian", theirs: None, bound: AtMost(1.5) }],
             quick: false,
         },
         Row {
@@ -357,8 +387,10 @@ fn wan_lag() -> Row {
 }
 
 fn growth() -> Vec<Row> {
-    let paced = |readers, preload| Workload::Publish(PublishLoad { readers, preload, ..PublishLoad::paced(5_000) });
-    let single_node = |name, readers, preload| case(name, MERIDIAN, Topology::SingleNode, paced(readers, preload));
+    let paced =
+        |readers, preload| Workload::Publish(PublishLoad { readers, preload, ..PublishLoad::paced(5_000) });
+    let single_node =
+        |name, readers, preload| case(name, MERIDIAN, Topology::SingleNode, paced(readers, preload));
     vec![
         Row {
             name: "growth-streams",

@@ -5,12 +5,12 @@ use std::time::Instant;
 
 use serde_json::json;
 
-use crate::error::{BenchError, io};
 use crate::disk_baseline;
+use crate::error::{BenchError, io};
 use crate::limits::MachineLimits;
 use crate::machine::Machine;
 use crate::measure::Bench;
-use crate::plan::{Case, Row, Timings, System};
+use crate::plan::{Case, Row, System, Timings};
 use crate::record::{Outcome, Record, RecordFile};
 use crate::results::{self, Report};
 use crate::text;

@@ -5,12 +5,12 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use meridian_chaos_live::HostLock;
-use meridian_chaos_live::net::{self, Namespaces, enter_namespace};
 use meridian_chaos_live::error::ChaosError;
+use meridian_chaos_live::net::{self, Namespaces, enter_namespace};
 use meridian_chaos_live::wan::{LinkProfile, Relay};
 
 use crate::error::BenchError;
-use crate::plan::{WanLink, Topology};
+use crate::plan::{Topology, WanLink};
 use crate::site::Site;
 
 const SEED: u64 = 7;

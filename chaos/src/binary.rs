@@ -17,7 +17,8 @@ pub fn meridian() -> &'static Path {
 fn build() -> PathBuf {
     let test_exe = std::env::current_exe().expect("the test executable has a path");
     // TARGET/PROFILE/deps/NAME-HASH
-    let profile_dir = test_exe.ancestors().nth(2).expect("the test executable is in the target directory").to_owned();
+    let profile_dir =
+        test_exe.ancestors().nth(2).expect("the test executable is in the target directory").to_owned();
     let profile = profile_dir.file_name().and_then(|name| name.to_str()).unwrap_or("debug");
     let profile = if profile == "debug" { "dev" } else { profile };
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());

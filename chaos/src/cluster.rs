@@ -12,7 +12,9 @@ use nix::sys::signal::Signal;
 use serde::Deserialize;
 use tempfile::TempDir;
 
-use crate::{RunningCommand, CommandOutput, VerifyReport, free_ports, get, meridian, print_line, signals, wait_until};
+use crate::{
+    CommandOutput, RunningCommand, VerifyReport, free_ports, get, meridian, print_line, signals, wait_until,
+};
 
 /// Time allowed for a cluster or node to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -191,7 +193,7 @@ impl TestCluster {
             region.nodes.into_iter().map(move |node| {
                 let region = region.name.clone();
                 let name = if is_single_node { region.clone() } else { node.name };
-                let ClusterNode { id, endpoint, admin, pid,  dir, .. } = node;
+                let ClusterNode { id, endpoint, admin, pid, dir, .. } = node;
                 (name, Node { id, region, endpoint, admin, dir, pid: Some(pid), child: None })
             })
         });
@@ -485,7 +487,12 @@ impl TestCluster {
     ///
     /// # Panics
     /// A file cannot be read or written.
-    pub fn write_config_variant(&self, node: &str, name: &str, change: impl FnOnce(&mut toml::Table)) -> PathBuf {
+    pub fn write_config_variant(
+        &self,
+        node: &str,
+        name: &str,
+        change: impl FnOnce(&mut toml::Table),
+    ) -> PathBuf {
         let other = self.node(node).dir.join(name);
         edit_config(&self.config_path(node), &other, change);
         other
@@ -516,7 +523,11 @@ impl TestCluster {
         let mut command = Command::new(meridian());
         command.arg("serve").arg("--config").arg(config);
         let output = RunningCommand::start(command).finish(Duration::from_secs(30));
-        assert!(output.code.is_some_and(|code| code != 0), "{} should be refused: {output:?}", output.command_line);
+        assert!(
+            output.code.is_some_and(|code| code != 0),
+            "{} should be refused: {output:?}",
+            output.command_line
+        );
         format!("{}{}", output.stderr, String::from_utf8_lossy(&output.stdout))
     }
 
@@ -554,7 +565,11 @@ impl TestCluster {
     pub fn verify_with(&self, stream: &str, options: &[&str]) -> (Option<i32>, VerifyReport) {
         let output = self.cli(&[&["verify", stream, "--json"][..], options].concat());
         let report: VerifyReport = output.json();
-        assert_eq!(output.code == Some(0), report.agree, "the exit code says what the report says: {output:?}");
+        assert_eq!(
+            output.code == Some(0),
+            report.agree,
+            "the exit code says what the report says: {output:?}"
+        );
         (output.code, report)
     }
 
@@ -566,7 +581,10 @@ impl TestCluster {
         wait_until(&format!("the copies of {stream} agree"), timeout, || {
             let (_, report) = self.verify(stream);
             let mismatches = report.mismatches();
-            assert!(mismatches.is_empty(), "the copies of {stream} do not agree, and never will: {mismatches:#?}");
+            assert!(
+                mismatches.is_empty(),
+                "the copies of {stream} do not agree, and never will: {mismatches:#?}"
+            );
             if report.agree { Ok(report) } else { Err(format!("{report:?}")) }
         })
     }

@@ -46,9 +46,19 @@ impl CommandOutput {
     /// The command did not fail, or a part is missing.
     #[must_use]
     pub fn failed_with(self, parts: &[&str]) -> Self {
-        assert!(self.code.is_some_and(|code| code != 0), "{} should fail: {:?}", self.command_line, self.code);
+        assert!(
+            self.code.is_some_and(|code| code != 0),
+            "{} should fail: {:?}",
+            self.command_line,
+            self.code
+        );
         for part in parts {
-            assert!(self.stderr.contains(part), "{} should say {part:?}:\n{}", self.command_line, self.stderr);
+            assert!(
+                self.stderr.contains(part),
+                "{} should say {part:?}:\n{}",
+                self.command_line,
+                self.stderr
+            );
         }
         self
     }
@@ -81,7 +91,8 @@ impl RunningCommand {
     pub fn start_piped(mut command: Command) -> (Self, ChildStdout) {
         let command_line = describe(&command);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut child = command.spawn().unwrap_or_else(|error| panic!("cannot start {command_line}: {error}"));
+        let mut child =
+            command.spawn().unwrap_or_else(|error| panic!("cannot start {command_line}: {error}"));
         let stdout: ChildStdout = child.stdout.take().expect("stdout is piped");
         let stderr: ChildStderr = child.stderr.take().expect("stderr is piped");
         (Self { command_line, child, stdout: None, stderr: Some(spawn_reader(stderr)) }, stdout)

@@ -29,7 +29,13 @@ pub struct EventRow {
 ///
 /// # Panics
 /// The command fails or prints anything other than events, such as a gap.
-pub fn consume(cluster: &TestCluster, region: &str, stream: &str, timeout: Duration, on_event: impl FnMut(EventRow)) {
+pub fn consume(
+    cluster: &TestCluster,
+    region: &str,
+    stream: &str,
+    timeout: Duration,
+    on_event: impl FnMut(EventRow),
+) {
     consume_with(cluster, region, stream, &["--from", "start", "--until-caught-up"], timeout, on_event);
 }
 

@@ -6,6 +6,7 @@
 //! Failures panic, because the callers are tests. A panic preserves the cluster's directory.
 
 mod binary;
+mod cluster;
 mod command;
 mod consumed;
 mod http;
@@ -16,10 +17,10 @@ mod shards;
 mod signals;
 mod verify_report;
 mod wait;
-mod cluster;
 
 pub use binary::meridian;
-pub use command::{RunningCommand, CommandOutput};
+pub use cluster::{ClusterSetup, TestCluster};
+pub use command::{CommandOutput, RunningCommand};
 pub use consumed::{EventRow, consume, consume_with};
 pub use http::{get, post};
 pub use load::{AckedEvent, LoadGenerator, assert_stored_exactly, longest_ack_gap, numbered_events};
@@ -28,4 +29,3 @@ pub use seed::{Seed, print_line, skip};
 pub use shards::{NodeRow, ShardRow};
 pub use verify_report::{LaneRegionReport, LaneReport, RegionReport, VerifyReport};
 pub use wait::wait_until;
-pub use cluster::{ClusterSetup, TestCluster};

@@ -45,7 +45,8 @@ impl LoadGenerator {
     ) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let (ack_sender, last_acked_send) = watch::channel(None);
-        let (endpoints, stream, stop_flag) = (cluster.endpoints(region), stream.to_owned(), Arc::clone(&stop));
+        let (endpoints, stream, stop_flag) =
+            (cluster.endpoints(region), stream.to_owned(), Arc::clone(&stop));
         let task = runtime.spawn(async move {
             let options = ClientOptions { retry_for: PROGRESS_TIMEOUT, ..ClientOptions::default() };
             let client = Client::connect(endpoints, options).expect("endpoints");
@@ -66,7 +67,12 @@ impl LoadGenerator {
                     // Compute the time from the latency: partitions are acknowledged independently, but deliveries are
                     // awaited in order.
                     let acked_at = started + ack.latency;
-                    acked.push(AckedEvent { value, partition: ack.lane.partition.0, offset: ack.offset.0, acked_at });
+                    acked.push(AckedEvent {
+                        value,
+                        partition: ack.lane.partition.0,
+                        offset: ack.offset.0,
+                        acked_at,
+                    });
                     ack_sender.send_replace(Some(started));
                 }
                 acked
@@ -104,7 +110,9 @@ impl LoadGenerator {
         let started = Instant::now();
         let acked = self.last_acked_send.wait_for(|sent_at| sent_at.is_some_and(|sent_at| sent_at > started));
         runtime.block_on(async {
-            let acked = tokio::time::timeout(PROGRESS_TIMEOUT, acked).await.expect("an acknowledgement arrives in time");
+            let acked = tokio::time::timeout(PROGRESS_TIMEOUT, acked)
+                .await
+                .expect("an acknowledgement arrives in time");
             acked.expect("the publisher is running");
         });
         started.elapsed()

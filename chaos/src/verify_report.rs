@@ -72,7 +72,8 @@ impl VerifyReport {
     /// The report has no such entry.
     pub fn lane_in(&self, partition: u32, origin: &str, region: &str) -> &LaneRegionReport {
         let lane = self.lanes.iter().find(|lane| lane.partition == partition && lane.origin == origin);
-        lane.and_then(|lane| lane.copies.iter().find(|entry| entry.region == region))
-            .unwrap_or_else(|| panic!("no entry for partition {partition} of {origin} in {region}: {self:#?}"))
+        lane.and_then(|lane| lane.copies.iter().find(|entry| entry.region == region)).unwrap_or_else(|| {
+            panic!("no entry for partition {partition} of {origin} in {region}: {self:#?}")
+        })
     }
 }

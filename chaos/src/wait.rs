@@ -14,7 +14,9 @@ pub fn wait_until<T>(description: &str, timeout: Duration, mut poll: impl FnMut(
     loop {
         match poll() {
             Ok(value) => return value,
-            Err(last) if Instant::now() >= deadline => panic!("{description}: timed out after {timeout:?}; last: {last}"),
+            Err(last) if Instant::now() >= deadline => {
+                panic!("{description}: timed out after {timeout:?}; last: {last}")
+            }
             Err(_) => std::thread::sleep(POLL_INTERVAL),
         }
     }

@@ -48,15 +48,15 @@ CHAOS_TESTS = "(binary_id(meridian-chaos::processes) | binary_id(meridian-chaos-
 SIMULATION_TESTS = "binary_id(meridian-sim::histories)"
 # Each of these tests takes more than half a minute. Only the slow suites run them.
 LONG_TEST_PREFIXES = (
-    "damage::verify_says_where",
+    "damage::verify_locates_damage_and_another_region_repairs_it",
     "flights::",
-    "full_disk::a_full_disk_refuses",
-    "gaps::a_gap_heals",
-    "metering::what_is_billed_is_what_the_logs_hold",
-    "node_kills::nodes_die_again",
-    "node_life::nodes_are_added",
+    "full_disk::full_disk_rejects_publishes_until_space_is_freed",
+    "gaps::gap_closes_when_region_with_events_returns",
+    "metering::billing_matches_logs_after_kills_and_restore",
+    "node_kills::every_region_returns_all_lines_after_repeated_node_kills",
+    "node_lifecycle::adds_and_replaces_nodes_under_load",
     "raft_stopped::",
-    "restored::a_region_without_its_majority",
+    "restored::restore_command_starts_next_incarnation",
     "retention::",
     "short::power_loss_while_files_are_settled",
     "the_checkers_bite",

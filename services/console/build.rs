@@ -43,7 +43,10 @@ fn main() -> Result<(), Box<dyn Error>> {
         let name = file.strip_prefix(&dir)?.to_str().ok_or("a file's name is not UTF-8")?;
         let (path, hash) = (format!("/{name}"), format!("{:032x}", xxh3_128(&bytes)));
         let uncompressed = include(index.to_string());
-        writeln!(table, "File {{ path: {path:?}, hash: {hash:?}, plain: {uncompressed}, gzip: {compressed} }},")?;
+        writeln!(
+            table,
+            "File {{ path: {path:?}, hash: {hash:?}, plain: {uncompressed}, gzip: {compressed} }},"
+        )?;
     }
     fs::write(out.join("files.rs"), table + "]")?;
     Ok(())

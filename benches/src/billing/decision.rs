@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
-use meridian_quota::{RefillClock, RateCounter, RateShare};
+use meridian_quota::{RateCounter, RateShare, RefillClock};
 
 use super::{Figure, Scale, median};
 
@@ -15,7 +15,8 @@ const TURNS: usize = 5;
 const LIMIT: u64 = 1 << 40;
 
 pub fn measure(scale: Scale) -> Vec<Figure> {
-    let (started, pace) = (Instant::now(), RefillClock::new(RateShare::compute(LIMIT, 0.0, &[], 1), Duration::ZERO));
+    let (started, pace) =
+        (Instant::now(), RefillClock::new(RateShare::compute(LIMIT, 0.0, &[], 1), Duration::ZERO));
     let decide = |rate: &RateCounter, pace: &RefillClock, now| {
         if black_box(pace.throttle(rate.mark(), now)).is_none() {
             rate.consume(pace, now, 1024);
@@ -32,9 +33,15 @@ pub fn measure(scale: Scale) -> Vec<Figure> {
     };
     let figure = |(threads, label)| {
         let decisions = scale.count(DECISIONS);
-        let measure_pair = |_| (nanos_per_decision(threads, decisions, &lock_free), nanos_per_decision(threads, decisions, &under_lock));
+        let measure_pair = |_| {
+            (
+                nanos_per_decision(threads, decisions, &lock_free),
+                nanos_per_decision(threads, decisions, &under_lock),
+            )
+        };
         let turns: Vec<(f64, f64)> = (0..TURNS).map(measure_pair).collect();
-        let (ours, baseline) = (median(turns.iter().map(|pair| pair.0)), median(turns.iter().map(|pair| pair.1)));
+        let (ours, baseline) =
+            (median(turns.iter().map(|pair| pair.0)), median(turns.iter().map(|pair| pair.1)));
         Figure {
             label: format!("a decision on a rate, on {label}; beside one under a mutex"),
             ours: format!("{ours:.0} ns"),

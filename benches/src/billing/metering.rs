@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use super::{Figure, Scale, start_cluster, median, run_order, turn_timings};
+use super::{Figure, Scale, median, run_order, start_cluster, turn_timings};
 use crate::error::BenchError;
 use crate::measure::Bench;
-use crate::plan::{Bound, Topology, PublishLoad, BatchMode, WINDOW};
+use crate::plan::{BatchMode, Bound, PublishLoad, Topology, WINDOW};
 use crate::text::count;
 use crate::usage::CpuSnapshot;
 
@@ -28,7 +28,8 @@ pub async fn measure(bench: &Bench<'_>, scale: Scale) -> Result<Vec<Figure>, Ben
     let mut metered = start_cluster(bench, Topology::SingleNode, "metered").await?;
     metered.meridian()?.regions()[0].client.admin().start_metering(USAGE_WINDOW).await?;
     let clusters = [metered, start_cluster(bench, Topology::SingleNode, "plain").await?];
-    let load = PublishLoad { value_bytes: VALUE_BYTES, ..PublishLoad::max_rate(BatchMode::Single, Some(WINDOW)) };
+    let load =
+        PublishLoad { value_bytes: VALUE_BYTES, ..PublishLoad::max_rate(BatchMode::Single, Some(WINDOW)) };
     let timings = turn_timings(bench, scale, 0.3, 2.5);
     for cluster in &clusters {
         cluster.create_stream(STREAM).await?;
@@ -42,7 +43,8 @@ pub async fn measure(bench: &Bench<'_>, scale: Scale) -> Result<Vec<Figure>, Ben
             let before = CpuSnapshot::take(&nodes)?;
             let published = bench.send(&clusters[index], STREAM, load, timings).await?;
             let cpu_micros = before.usage(&nodes)?.server_cpu_secs() * 1e6 / published.total.max(1) as f64;
-            pair[index] = TurnResult { rate: published.measured as f64 / timings.measured.as_secs_f64(), cpu_micros };
+            pair[index] =
+                TurnResult { rate: published.measured as f64 / timings.measured.as_secs_f64(), cpu_micros };
         }
         turns.push(pair);
     }

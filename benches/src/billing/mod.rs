@@ -14,7 +14,7 @@ use crate::cluster::Cluster;
 use crate::error::BenchError;
 use crate::figures::{Figure, FigureSet, Scale};
 use crate::measure::Bench;
-use crate::plan::{Topology, Security, Timings, System};
+use crate::plan::{Security, System, Timings, Topology};
 use crate::site;
 
 const NAMES: [&str; 5] = ["metering", "neighbour", "region", "decision", "rating"];
@@ -48,7 +48,11 @@ async fn start_cluster(bench: &Bench<'_>, topology: Topology, name: &str) -> Res
 
 /// Returns the timings of one turn. Only the measured period is scaled.
 fn turn_timings(bench: &Bench<'_>, scale: Scale, warm_up_secs: f64, measured_secs: f64) -> Timings {
-    Timings { warm_up: std::time::Duration::from_secs_f64(warm_up_secs), measured: scale.duration(measured_secs), ..bench.timings }
+    Timings {
+        warm_up: std::time::Duration::from_secs_f64(warm_up_secs),
+        measured: scale.duration(measured_secs),
+        ..bench.timings
+    }
 }
 
 /// Returns the order of two variants in a turn. The order alternates so that drift affects both equally.

@@ -13,12 +13,12 @@ use tokio::task::JoinSet;
 use tokio::time::{Interval, MissedTickBehavior, interval};
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{Figure, Scale, start_cluster, median, run_order, turn_timings};
+use super::{Figure, Scale, median, run_order, start_cluster, turn_timings};
 use crate::error::BenchError;
 use crate::latency::Latencies;
 use crate::measure::Bench;
 use crate::meridian::{Region, connect};
-use crate::plan::{Bound, Topology, PublishLoad};
+use crate::plan::{Bound, PublishLoad, Topology};
 use crate::text::{mib, ms};
 
 const PACED_STREAM: &str = "paced";
@@ -36,14 +36,16 @@ pub async fn measure(bench: &Bench<'_>, scale: Scale) -> Result<Vec<Figure>, Ben
     let mut cluster = start_cluster(bench, Topology::SingleNode, "shared").await?;
     cluster.create_stream(PACED_STREAM).await?;
     create_noisy_tenant(&cluster.meridian()?.regions()[0]).await?;
-    let (load, timings) = (PublishLoad { readers: 0, ..PublishLoad::paced(RATE) }, turn_timings(bench, scale, 1.0, 3.5));
+    let (load, timings) =
+        (PublishLoad { readers: 0, ..PublishLoad::paced(RATE) }, turn_timings(bench, scale, 1.0, 3.5));
     bench.send(&cluster, PACED_STREAM, load, timings).await?;
     let (mut turns, stored, mut noise_duration) = (Vec::new(), Arc::new(AtomicU64::new(0)), Duration::ZERO);
     for number in 0..scale.count(TURNS) {
         let mut pair = [0.0; 2];
         for index in run_order(number) {
             let region = &cluster.meridian()?.regions()[0];
-            let mut noise = if index == 0 { spawn_noisy_clients(region, &stored).await? } else { JoinSet::new() };
+            let mut noise =
+                if index == 0 { spawn_noisy_clients(region, &stored).await? } else { JoinSet::new() };
             let published = bench.send(&cluster, PACED_STREAM, load, timings).await?;
             if let Some(result) = noise.try_join_next() {
                 result??;

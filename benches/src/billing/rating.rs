@@ -83,7 +83,8 @@ impl LedgerBuilder {
     }
 
     fn apply_initial_facts(&mut self, at_ms: u64, streams: u64) -> Result<(), BenchError> {
-        let card = v1::RateCard { name: "list".into(), text: RATE_CARD.into(), version: 1, ..Default::default() };
+        let card =
+            v1::RateCard { name: "list".into(), text: RATE_CARD.into(), version: 1, ..Default::default() };
         let mut facts = vec![
             Fact::Metering(v1::Metering { since_ms: at_ms, window_ms: HOUR_MS }),
             Fact::Region(v1::RegionFact { id: 1, name: "us".into() }),
@@ -186,7 +187,8 @@ fn to_error(error: impl ToString) -> BenchError {
 pub fn measure(scale: Scale) -> Result<Vec<Figure>, BenchError> {
     let month: Month = "2026-01".parse().map_err(to_error)?;
     let tenants = scale.count(10_000);
-    let (streams, days, mut builder) = (tenants * STREAMS_PER_TENANT, month.length() as u64, LedgerBuilder::default());
+    let (streams, days, mut builder) =
+        (tenants * STREAMS_PER_TENANT, month.length() as u64, LedgerBuilder::default());
     builder.apply_initial_facts(month.start().0, streams)?;
     for hour in 0..days * 24 {
         builder.apply_hour(month.start(), hour, streams)?;
@@ -198,7 +200,10 @@ pub fn measure(scale: Scale) -> Result<Vec<Figure>, BenchError> {
         let draft = meridian_invoice::draft(&builder.ledger, id, month).map_err(to_error)?;
         let invoice = meridian_invoice::seal(draft, month.end(), false);
         let [first, _, _, _, _, ..] = &invoice.lines[..] else {
-            return Err(to_error(format!("the invoice of {} lacks one of five meters", invoice.organisation)));
+            return Err(to_error(format!(
+                "the invoice of {} lacks one of five meters",
+                invoice.organisation
+            )));
         };
         ingress += first.counted.parse::<u64>().map_err(to_error)?;
     }

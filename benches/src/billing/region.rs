@@ -5,7 +5,7 @@ use meridian_sdk::v1::Quota;
 use super::{Figure, Scale, start_cluster, turn_timings};
 use crate::error::BenchError;
 use crate::measure::Bench;
-use crate::plan::{Bound, Topology, PublishLoad, BatchMode, WINDOW};
+use crate::plan::{BatchMode, Bound, PublishLoad, Topology, WINDOW};
 use crate::text::count;
 
 const STREAM: &str = "orders";
@@ -22,12 +22,15 @@ pub async fn measure(bench: &Bench<'_>, scale: Scale) -> Result<Vec<Figure>, Ben
 
     // The client sends each batch to its partition's leader.
     admin.put_quota(Quota { ingress_bytes_per_second: Some(BYTES_PER_SECOND), ..unlimited.clone() }).await?;
-    let spread = bench.send(&cluster, STREAM, PublishLoad::max_rate(BatchMode::Batched, Some(4 * WINDOW)), timings).await?;
+    let spread = bench
+        .send(&cluster, STREAM, PublishLoad::max_rate(BatchMode::Batched, Some(4 * WINDOW)), timings)
+        .await?;
     let stored = cluster.meridian()?.metric_sum("meridian_published_bytes_total").await?;
     let bytes = spread.measured as f64 * stored / spread.total.max(1) as f64 / seconds;
 
     admin.put_quota(Quota { requests_per_second: Some(REQUESTS_PER_SECOND), ..unlimited }).await?;
-    let single = bench.send(&cluster, STREAM, PublishLoad::max_rate(BatchMode::Single, Some(WINDOW)), timings).await?;
+    let single =
+        bench.send(&cluster, STREAM, PublishLoad::max_rate(BatchMode::Single, Some(WINDOW)), timings).await?;
     cluster.shutdown().await?;
     Ok(vec![
         compare_to_limit("bytes a second that three nodes take together", bytes, BYTES_PER_SECOND),

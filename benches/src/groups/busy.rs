@@ -9,7 +9,7 @@ use meridian_sdk::{Event, PublisherOptions, StartFrom, WorkerOptions};
 use tokio::task::JoinSet;
 
 use super::members::wait_until;
-use super::{Figure, start_cluster, duration_figure};
+use super::{Figure, duration_figure, start_cluster};
 use crate::error::BenchError;
 use crate::measure::Bench;
 use crate::plan::Topology;

@@ -86,7 +86,9 @@ impl Member {
         };
         let response = client.heartbeat(request).await?.into_inner();
         let assigned = response.partitions.iter();
-        let partitions = assigned.map(|assignment| HeldPartition { partition: assignment.partition, epoch: assignment.epoch }).collect();
+        let partitions = assigned
+            .map(|assignment| HeldPartition { partition: assignment.partition, epoch: assignment.epoch })
+            .collect();
         Ok(Self { client, stream, group, partitions, lanes })
     }
 

@@ -5,11 +5,11 @@ use meridian_sdk::{GroupOptions, StartFrom};
 
 use super::members::Members;
 use super::{Figure, Scale, start_cluster};
+use crate::ack_tracker::PublishStats;
 use crate::error::BenchError;
 use crate::measure::Bench;
 use crate::meridian::idle_stream_name;
-use crate::plan::{Bound, Topology, PublishLoad};
-use crate::ack_tracker::PublishStats;
+use crate::plan::{Bound, PublishLoad, Topology};
 use crate::text::{count, quantiles};
 
 const PACED_STREAM: &str = "paced";

@@ -80,7 +80,11 @@ async fn consume(mut consumer: GroupConsumer) -> Result<(), BenchError> {
 ///
 /// # Errors
 /// Fails on timeout.
-pub async fn wait_until(description: &str, started: Instant, condition: impl Fn() -> bool) -> Result<Duration, BenchError> {
+pub async fn wait_until(
+    description: &str,
+    started: Instant,
+    condition: impl Fn() -> bool,
+) -> Result<Duration, BenchError> {
     while !condition() {
         if started.elapsed() > DEFAULT_TIMEOUT {
             return Err(BenchError::other(format!("{description}: not within {DEFAULT_TIMEOUT:?}")));

@@ -16,7 +16,7 @@ use crate::cluster::Cluster;
 use crate::error::BenchError;
 use crate::figures::{Figure, FigureSet, Scale};
 use crate::measure::Bench;
-use crate::plan::{Bound, Topology, Security, System};
+use crate::plan::{Bound, Security, System, Topology};
 use crate::site;
 
 const NAMES: [&str; 5] = ["commits", "rebalance", "takeover", "idle", "busy"];

@@ -7,7 +7,7 @@ use meridian_sdk::{Client, GroupOptions};
 use tokio::time::sleep;
 
 use super::members::{Members, wait_until};
-use super::{Figure, Scale, start_cluster, duration_figure};
+use super::{Figure, Scale, duration_figure, start_cluster};
 use crate::DEFAULT_TIMEOUT;
 use crate::error::BenchError;
 use crate::measure::Bench;
@@ -32,23 +32,33 @@ pub async fn measure(bench: &Bench<'_>, scale: Scale) -> Result<Vec<Figure>, Ben
         members.join(&endpoint, (STREAM, GROUP), GroupOptions::default()).await?;
     }
     wait_until_balanced(&client, partitions / (member_count - 1)).await?;
-    wait_until("all partitions are read", Instant::now(), || members.assigned_partitions() == partitions).await?;
+    wait_until("all partitions are read", Instant::now(), || members.assigned_partitions() == partitions)
+        .await?;
 
     let mut last = Members::default();
     let started = Instant::now();
     last.join(&endpoint, (STREAM, GROUP), GroupOptions::default()).await?;
-    let is_shared = || last.assigned_partitions() == PARTITIONS_PER_MEMBER && members.assigned_partitions() == partitions - PARTITIONS_PER_MEMBER;
+    let is_shared = || {
+        last.assigned_partitions() == PARTITIONS_PER_MEMBER
+            && members.assigned_partitions() == partitions - PARTITIONS_PER_MEMBER
+    };
     let join_time = wait_until("the last member has its share", started, is_shared).await?;
     let started = Instant::now();
     last.stop();
-    let leave_time =
-        wait_until("others have what it had", started, || members.assigned_partitions() == partitions && last.assigned_partitions() == 0).await?;
+    let leave_time = wait_until("others have what it had", started, || {
+        members.assigned_partitions() == partitions && last.assigned_partitions() == 0
+    })
+    .await?;
     last.wait_until_left().await?;
     members.stop();
     members.wait_until_left().await?;
     cluster.shutdown().await?;
     Ok(vec![
-        duration_figure(format!("until all {partitions} partitions are read again, member {member_count} joins"), join_time, 1.0),
+        duration_figure(
+            format!("until all {partitions} partitions are read again, member {member_count} joins"),
+            join_time,
+            1.0,
+        ),
         duration_figure("the same when it leaves".to_owned(), leave_time, 1.0),
     ])
 }

@@ -6,7 +6,7 @@ use meridian_sdk::{GroupOptions, GroupScope};
 use tokio::time::sleep;
 
 use super::members::{Members, wait_until};
-use super::{Figure, start_cluster, duration_figure};
+use super::{Figure, duration_figure, start_cluster};
 use crate::DEFAULT_TIMEOUT;
 use crate::error::BenchError;
 use crate::measure::Bench;
@@ -28,7 +28,10 @@ pub async fn measure(bench: &Bench<'_>) -> Result<Vec<Figure>, BenchError> {
     let (mut active_members, mut standby_members) = (Members::default(), Members::default());
     active_members.join(&active, (STREAM, GROUP), options()).await?;
     let started = Instant::now();
-    wait_until("the first region is active", started, || active_members.assigned_partitions() == PARTITIONS as usize).await?;
+    wait_until("the first region is active", started, || {
+        active_members.assigned_partitions() == PARTITIONS as usize
+    })
+    .await?;
     // Joining before this region knows the group would create a second group.
     while admin.list_groups(Some(STREAM)).await?.is_empty() {
         if started.elapsed() > DEFAULT_TIMEOUT {
@@ -44,12 +47,19 @@ pub async fn measure(bench: &Bench<'_>) -> Result<Vec<Figure>, BenchError> {
 
     let started = Instant::now();
     meridian.first_node().kill().await?;
-    let elapsed = wait_until("the other region goes on", started, || standby_members.assigned_partitions() == PARTITIONS as usize).await?;
+    let elapsed = wait_until("the other region goes on", started, || {
+        standby_members.assigned_partitions() == PARTITIONS as usize
+    })
+    .await?;
     drop(active_members);
     standby_members.stop();
     standby_members.wait_until_left().await?;
     meridian.first_node().restart(bench.tools.meridian())?;
     meridian.first_node().wait_until_ready().await?;
     cluster.shutdown().await?;
-    Ok(vec![duration_figure("until another region is active, after the active one is killed".to_owned(), elapsed, 5.0)])
+    Ok(vec![duration_figure(
+        "until another region is active, after the active one is killed".to_owned(),
+        elapsed,
+        5.0,
+    )])
 }

@@ -177,8 +177,13 @@ mod tests {
     fn only_oldest_messages_may_be_missing_with_retention() {
         let state = |messages, first_seq, last_seq| StreamState { messages, bytes: 0, first_seq, last_seq };
         for has_retention in [false, true] {
-            assert!(state(9, 1, 9).is_complete(9, has_retention) && state(0, 0, 0).is_complete(0, has_retention));
-            assert!(!state(9, 1, 9).is_complete(10, has_retention) && !state(10, 1, 10).is_complete(9, has_retention));
+            assert!(
+                state(9, 1, 9).is_complete(9, has_retention) && state(0, 0, 0).is_complete(0, has_retention)
+            );
+            assert!(
+                !state(9, 1, 9).is_complete(10, has_retention)
+                    && !state(10, 1, 10).is_complete(9, has_retention)
+            );
             assert!(!state(3, 6, 9).is_complete(9, has_retention), "one is missing between others");
             assert_eq!(state(4, 6, 9).is_complete(9, has_retention), has_retention);
         }

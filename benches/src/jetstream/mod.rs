@@ -24,10 +24,10 @@ pub use self::reader::Reader;
 use self::servers::Server;
 pub use self::worker::Worker;
 use crate::DEFAULT_TIMEOUT;
+use crate::ack_tracker::AckTracker;
 use crate::error::{BenchError, io};
 use crate::plan::Sync;
 use crate::site::Site;
-use crate::ack_tracker::AckTracker;
 use crate::usage::NodeProcess;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -156,7 +156,8 @@ impl JetStream {
         if first <= last_seq + 1 {
             return Ok(last_seq);
         }
-        let message = format!("the mirror of {stream} has {last_seq} messages, and its origin none before {first}");
+        let message =
+            format!("the mirror of {stream} has {last_seq} messages, and its origin none before {first}");
         Err(BenchError::other(message))
     }
 

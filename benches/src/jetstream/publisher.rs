@@ -15,8 +15,8 @@ use tokio::time::timeout;
 use super::ack::{self, Ack, Operation};
 use super::api::connect;
 use crate::DEFAULT_TIMEOUT;
-use crate::error::BenchError;
 use crate::ack_tracker::AckTracker;
+use crate::error::BenchError;
 
 /// Messages per ack in batched mode. A window smaller than twice this value would stall between acks.
 pub const ACK_EVERY: u16 = 64;
@@ -58,7 +58,8 @@ impl Publisher {
         let options = ConnectOptions::new().event_callback(move |event| {
             // The client would reconnect, and in-flight messages would never be acknowledged.
             if !matches!(event, Event::Connected | Event::Draining | Event::Closed) {
-                callback_tracker.record_failure(BenchError::other(format!("the publisher's connection: {event}")));
+                callback_tracker
+                    .record_failure(BenchError::other(format!("the publisher's connection: {event}")));
             }
             std::future::ready(())
         });
@@ -145,14 +146,16 @@ impl AckReceiver {
         match Ack::parse(&reply.payload)? {
             Ack::Stored => {
                 let due = ack::parse_due(&reply.subject);
-                self.tracker
-                    .record_ack(due.ok_or_else(|| BenchError::other("an answer came that nobody asked for"))?);
+                self.tracker.record_ack(
+                    due.ok_or_else(|| BenchError::other("an answer came that nobody asked for"))?,
+                );
                 self.acked += 1;
             }
             Ack::Upto(number) => {
                 while self.acked < number {
                     let due = self.due_times.try_recv();
-                    self.tracker.record_ack(due.map_err(|_| BenchError::other("more was acknowledged than sent"))?);
+                    self.tracker
+                        .record_ack(due.map_err(|_| BenchError::other("more was acknowledged than sent"))?);
                     self.acked += 1;
                 }
             }

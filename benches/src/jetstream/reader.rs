@@ -30,7 +30,8 @@ pub struct Reader {
 impl Reader {
     /// Connects and creates the consumer.
     pub async fn new(address: SocketAddr, api: &Api, stream: &str) -> Result<Self, BenchError> {
-        let client = connect(ConnectOptions::new().subscription_capacity(SUBSCRIPTION_CAPACITY), address).await?;
+        let client =
+            connect(ConnectOptions::new().subscription_capacity(SUBSCRIPTION_CAPACITY), address).await?;
         let inbox = client.new_inbox();
         let messages = client.subscribe(inbox.clone()).await.map_err(to_error)?;
         // The consumer is created on another connection, so the server must know this subscription first.

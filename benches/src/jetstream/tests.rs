@@ -56,7 +56,7 @@ async fn read(jetstream: &JetStream, region: usize, stream: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mirrors_and_reads_in_both_regions() {
-    let Some(binary) = binary_or_skip("what_is_published_is_mirrored_and_read_in_both_regions") else {
+    let Some(binary) = binary_or_skip("mirrors_and_reads_in_both_regions") else {
         return;
     };
     let sites = [Site::loopback("us"), Site::loopback("eu")];
@@ -88,7 +88,7 @@ async fn mirrors_and_reads_in_both_regions() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn detects_messages_discarded_before_mirroring() {
-    let Some(binary) = binary_or_skip("what_is_dropped_is_missed_only_where_the_mirror_never_got_it") else {
+    let Some(binary) = binary_or_skip("detects_messages_discarded_before_mirroring") else {
         return;
     };
     let dir = tempfile::tempdir().unwrap();
@@ -114,7 +114,7 @@ async fn detects_messages_discarded_before_mirroring() {
 
 #[tokio::test]
 async fn single_region_works_and_rejects_unknown_stream() {
-    let Some(binary) = binary_or_skip("one_region_needs_no_other_and_an_unknown_stream_is_an_error") else {
+    let Some(binary) = binary_or_skip("single_region_works_and_rejects_unknown_stream") else {
         return;
     };
     let dir = tempfile::tempdir().unwrap();
@@ -136,7 +136,7 @@ async fn single_region_works_and_rejects_unknown_stream() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn workers_drain_queue_exactly_once() {
-    let Some(binary) = binary_or_skip("workers_of_a_queue_get_each_message_once_and_leave_none") else {
+    let Some(binary) = binary_or_skip("workers_drain_queue_exactly_once") else {
         return;
     };
     let dir = tempfile::tempdir().unwrap();

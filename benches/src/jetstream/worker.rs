@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use super::api::connect;
 use crate::DEFAULT_TIMEOUT;
 use crate::error::BenchError;
-use crate::round::{QueueRound, MAX_BATCH_EVENTS, RECEIVE_TIMEOUT};
+use crate::round::{MAX_BATCH_EVENTS, QueueRound, RECEIVE_TIMEOUT};
 
 #[derive(Debug)]
 pub struct Worker {
@@ -32,7 +32,9 @@ impl Worker {
         let inbox = Subject::from(client.new_inbox());
         let messages = client.subscribe(inbox.clone()).await.map_err(to_error)?;
         let pull_subject = Subject::from(format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.{consumer}"));
-        let request = json!({ "batch": MAX_BATCH_EVENTS, "expires": RECEIVE_TIMEOUT.as_nanos() as u64 }).to_string().into();
+        let request = json!({ "batch": MAX_BATCH_EVENTS, "expires": RECEIVE_TIMEOUT.as_nanos() as u64 })
+            .to_string()
+            .into();
         Ok(Self { client, pull_subject, request, inbox, messages })
     }
 

@@ -13,9 +13,9 @@ use tokio::time::sleep;
 
 use super::server::JVM_TIMEOUT;
 use super::{Mode, Publisher, Reader, Tuning, settings};
+use crate::ack_tracker::AckTracker;
 use crate::error::BenchError;
 use crate::plan::PARTITIONS;
-use crate::ack_tracker::AckTracker;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 

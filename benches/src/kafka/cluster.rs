@@ -39,7 +39,8 @@ impl Cluster {
         }
 
         let mut server = Server::start(site.region, site, dir, jars, &BROKER_HEAP, "kafka.Kafka", &file)?;
-        wait_until_listening((site.address, address.port()), &mut server.child, &server.log, JVM_TIMEOUT).await?;
+        wait_until_listening((site.address, address.port()), &mut server.child, &server.log, JVM_TIMEOUT)
+            .await?;
         Ok(Self { server, broker: Broker::new(address)? })
     }
 }

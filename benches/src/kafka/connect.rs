@@ -28,7 +28,8 @@ impl Connect {
     pub async fn start(site: &Site, target: SocketAddr, jars: &Path, dir: &Path) -> Result<Self, BenchError> {
         let rest_address = SocketAddr::new(site.address, site.free_port()?);
         let file = dir.join("mm2.properties");
-        std::fs::write(&file, settings::connect(target, rest_address)).map_err(io("write Connect's settings"))?;
+        std::fs::write(&file, settings::connect(target, rest_address))
+            .map_err(io("write Connect's settings"))?;
         let main = "org.apache.kafka.connect.cli.ConnectDistributed";
         let server = Server::start("mm2", site, dir, jars, &MIRROR_HEAP, main, &file)?;
         let mut connect = Self { server, rest_address };
@@ -82,7 +83,8 @@ impl Connect {
             }
             if status.to_string().contains("FAILED") || started.elapsed() > JVM_TIMEOUT {
                 let output = self.server.log_tail();
-                let message = format!("MirrorMaker 2 should be {state} for {topic} and says {status}:\n{output}");
+                let message =
+                    format!("MirrorMaker 2 should be {state} for {topic} and says {status}:\n{output}");
                 return Err(BenchError::other(message));
             }
             sleep(POLL_INTERVAL).await;
@@ -90,7 +92,12 @@ impl Connect {
     }
 
     /// Sends a request and retries on 409 (the worker is rebalancing) or 503.
-    async fn request_with_retry(&self, method: &str, path: &str, body: Option<&Value>) -> Result<(), BenchError> {
+    async fn request_with_retry(
+        &self,
+        method: &str,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<(), BenchError> {
         let started = Instant::now();
         loop {
             let (code, response) = self.request(method, path, body).await?;
@@ -98,14 +105,21 @@ impl Connect {
                 200..=299 => return Ok(()),
                 409 | 503 if started.elapsed() < JVM_TIMEOUT => sleep(POLL_INTERVAL * 10).await,
                 _ => {
-                    return Err(BenchError::other(format!("Connect answers {method} {path}: {code} {response}")));
+                    return Err(BenchError::other(format!(
+                        "Connect answers {method} {path}: {code} {response}"
+                    )));
                 }
             }
         }
     }
 
     /// Sends one request on a new connection. Uses HTTP/1.0 so that the response ends when the connection closes.
-    async fn request(&self, method: &str, path: &str, body: Option<&Value>) -> Result<(u16, Value), BenchError> {
+    async fn request(
+        &self,
+        method: &str,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<(u16, Value), BenchError> {
         let body = body.map(Value::to_string).unwrap_or_default();
         let request = format!(
             "{method} {path} HTTP/1.0\r\nHost: {}\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
@@ -131,7 +145,8 @@ fn parse_response(response: &str) -> Option<(u16, Value)> {
 fn all_in_state(status: &Value, state: &str) -> bool {
     let is_in_state = |part: &Value| part["state"] == state;
     let tasks = status["tasks"].as_array();
-    is_in_state(&status["connector"]) && tasks.is_some_and(|tasks| !tasks.is_empty() && tasks.iter().all(is_in_state))
+    is_in_state(&status["connector"])
+        && tasks.is_some_and(|tasks| !tasks.is_empty() && tasks.iter().all(is_in_state))
 }
 
 #[cfg(test)]

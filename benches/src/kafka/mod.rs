@@ -26,11 +26,11 @@ pub use self::workers::Workers;
 use self::cluster::Cluster;
 use self::connect::Connect;
 use crate::DEFAULT_TIMEOUT;
+use crate::ack_tracker::AckTracker;
 use crate::error::{BenchError, io};
 use crate::pace::{EventGenerator, Stamp};
 use crate::plan::{Flush, Timings, Tuning, VALUE_BYTES};
 use crate::site::Site;
-use crate::ack_tracker::AckTracker;
 use crate::usage::NodeProcess;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -218,7 +218,12 @@ impl Kafka {
                     (last, last_progress) = (stored, Instant::now());
                 }
                 if stored > events || last_progress.elapsed() > DEFAULT_TIMEOUT {
-                    return Err(BenchError::other(mismatch_message(cluster.server.name, stream, events, stored)));
+                    return Err(BenchError::other(mismatch_message(
+                        cluster.server.name,
+                        stream,
+                        events,
+                        stored,
+                    )));
                 }
                 sleep(POLL_INTERVAL).await;
             }

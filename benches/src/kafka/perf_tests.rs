@@ -34,8 +34,10 @@ impl PerfTests {
     /// # Errors
     /// Fails with the tool's output if not all events were acknowledged.
     pub async fn produce(&self, broker: SocketAddr, topic: &str, events: u64) -> Result<f64, BenchError> {
-        let extra_args =
-            format!("--record-size {VALUE_BYTES} --throughput -1 --warmup-records {}", events / WARM_UP_DIVISOR);
+        let extra_args = format!(
+            "--record-size {VALUE_BYTES} --throughput -1 --warmup-records {}",
+            events / WARM_UP_DIVISOR
+        );
         self.run("ProducerPerformance", (broker, topic, events), &extra_args, parse_producer_rate).await
     }
 
@@ -44,7 +46,13 @@ impl PerfTests {
     /// # Errors
     /// Fails with the tool's output if the event count differs.
     pub async fn consume(&self, broker: SocketAddr, topic: &str, events: u64) -> Result<f64, BenchError> {
-        self.run("ConsumerPerformance", (broker, topic, events), &format!("--group {topic}"), parse_consumer_rate).await
+        self.run(
+            "ConsumerPerformance",
+            (broker, topic, events),
+            &format!("--group {topic}"),
+            parse_consumer_rate,
+        )
+        .await
     }
 
     async fn run(
@@ -56,9 +64,15 @@ impl PerfTests {
     ) -> Result<f64, BenchError> {
         let log = self.dir.join(format!("{class}.log"));
         let mut command = self.site.command("java", &log)?;
-        command.args(jvm_args(&PERF_TEST_OPTIONS, &self.dir, &self.jars, &format!("org.apache.kafka.tools.{class}")));
+        command.args(jvm_args(
+            &PERF_TEST_OPTIONS,
+            &self.dir,
+            &self.jars,
+            &format!("org.apache.kafka.tools.{class}"),
+        ));
         command.args(
-            format!("--bootstrap-server {broker} --topic {topic} --num-records {events} {extra_args}").split(' '),
+            format!("--bootstrap-server {broker} --topic {topic} --num-records {events} {extra_args}")
+                .split(' '),
         );
         let child = command.spawn().map_err(io("start java; is a Java 17 or later installed?"))?;
         let mut tool = Server { name: class, child, log };
@@ -103,8 +117,18 @@ mod tests {
         let total = format!("{progress}\n400 records sent, 20.500000 records/sec (0.02 MB/sec), {times}\n");
         let both =
             format!("{total}300 steady state records sent, 30.250000 records/sec (0.03 MB/sec), {times}\n");
-        assert_eq!((parse_producer_rate(&total, 400), parse_producer_rate(&both, 400)), (Some(20.5), Some(30.25)));
-        assert_eq!([parse_producer_rate(&both, 401), parse_producer_rate(&both, 300), parse_producer_rate(progress, 400)], [None; 3]);
+        assert_eq!(
+            (parse_producer_rate(&total, 400), parse_producer_rate(&both, 400)),
+            (Some(20.5), Some(30.25))
+        );
+        assert_eq!(
+            [
+                parse_producer_rate(&both, 401),
+                parse_producer_rate(&both, 300),
+                parse_producer_rate(progress, 400)
+            ],
+            [None; 3]
+        );
     }
 
     #[test]
@@ -112,6 +136,9 @@ mod tests {
         let output = "start.time, end.time, data.consumed.in.MB, MB.sec, data.consumed.in.nMsg, nMsg.sec, \
                     rebalance.time.ms, fetch.time.ms, fetch.MB.sec, fetch.nMsg.sec\n\
                     2026-01-01 00:00:00:000, 2026-01-01 00:00:02:000, 0.3906, 0.1953, 400, 200.0000, 1500, 500, 0.7813, 800.0000\n";
-        assert_eq!([400, 399, 401].map(|events| parse_consumer_rate(output, events)), [Some(800.0), None, None]);
+        assert_eq!(
+            [400, 399, 401].map(|events| parse_consumer_rate(output, events)),
+            [Some(800.0), None, None]
+        );
     }
 }

@@ -13,8 +13,8 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::server::JVM_TIMEOUT;
-use crate::error::BenchError;
 use crate::ack_tracker::AckTracker;
+use crate::error::BenchError;
 
 /// Wait before retrying when the client's queue is full. The queue holds many times what is sent in this time.
 const QUEUE_FULL_BACKOFF: Duration = Duration::from_micros(500);
@@ -58,7 +58,11 @@ impl ProducerContext for DeliveryContext {
 
 impl Publisher {
     /// Connects and fetches the topic's metadata before measurement starts.
-    pub async fn new(config: ClientConfig, topic: &str, tracker: Arc<AckTracker>) -> Result<Self, BenchError> {
+    pub async fn new(
+        config: ClientConfig,
+        topic: &str,
+        tracker: Arc<AckTracker>,
+    ) -> Result<Self, BenchError> {
         let topic = topic.to_owned();
         spawn_blocking(move || {
             let context = DeliveryContext { tracker: Arc::clone(&tracker) };

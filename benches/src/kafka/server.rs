@@ -61,7 +61,8 @@ impl Server {
             kill(Pid::from_raw(pid), Signal::SIGTERM).map_err(|e| io("end a server")(e.into()))?;
         }
         let status = timeout(JVM_TIMEOUT, self.child.wait()).await;
-        let timeout_error = || BenchError::other(format!("{} does not end when told to:\n{}", self.name, self.log_tail()));
+        let timeout_error =
+            || BenchError::other(format!("{} does not end when told to:\n{}", self.name, self.log_tail()));
         status.map_err(|_| timeout_error())?.map_err(io("wait for a server"))?;
         Ok(())
     }

@@ -40,7 +40,8 @@ pub const LOG4J: (&str, &str) = ("log4j2.properties", include_str!("../../peers/
 
 /// Returns the JVM arguments up to and including the main class. `dir` must contain the [`LOG4J`] file.
 pub fn jvm_args(heap: &[&str], dir: &Path, jars: &Path, main: &str) -> Vec<String> {
-    let mut arguments: Vec<String> = heap.iter().chain(&JVM_OPTIONS).map(|argument| (*argument).to_owned()).collect();
+    let mut arguments: Vec<String> =
+        heap.iter().chain(&JVM_OPTIONS).map(|argument| (*argument).to_owned()).collect();
     arguments.push(format!("-Dlog4j2.configurationFile={}", dir.join(LOG4J.0).display()));
     arguments.extend(["-cp".to_owned(), format!("{}/*", jars.display()), main.to_owned()]);
     arguments
@@ -74,7 +75,8 @@ pub fn mirror(tuning: Tuning, source: SocketAddr, target: SocketAddr, topic: &st
         Tuning::Latency => MIRROR_LATENCY,
         Tuning::Throughput => MIRROR_THROUGHPUT,
     };
-    let substitutions = [("SOURCE", &*source.to_string()), ("TARGET", &*target.to_string()), ("TOPIC", topic)];
+    let substitutions =
+        [("SOURCE", &*source.to_string()), ("TARGET", &*target.to_string()), ("TOPIC", topic)];
     parse_properties(&[fill_template(MIRROR, &substitutions), overrides.to_owned()].join("\n"))
 }
 
@@ -168,8 +170,7 @@ mod tests {
             assert!(lazy.lines().any(|actual| actual == line), "{line}");
         }
         assert!(!lazy.contains("log.flush") && each_message.ends_with("log.flush.interval.messages=1\n"));
-        let is_filled =
-            |text: &str| !text.lines().any(|line| !line.starts_with('#') && line.contains('@'));
+        let is_filled = |text: &str| !text.lines().any(|line| !line.starts_with('#') && line.contains('@'));
         assert!(is_filled(&lazy) && is_filled(&connect(addr("[::1]:1"), addr("[::1]:2"))));
     }
 

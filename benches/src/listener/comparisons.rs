@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::test_server::TestServer;
-use super::turns::{self, Throughput, AckLatency, median};
+use super::turns::{self, AckLatency, Throughput, median};
 use crate::error::BenchError;
 use crate::figures::{Figure, Scale};
 use crate::kafka::{Mode, PerfTests};
@@ -38,7 +38,8 @@ impl Comparisons<'_> {
     /// Measures librdkafka's produce and consume rates, and compares the produce rate with large raw disk writes.
     pub async fn librdkafka(&self, disk: &SyncRate) -> Result<Vec<Figure>, BenchError> {
         let turn = async |server: &TestServer<'_>| {
-            let (produced, consumed) = server.round_trip(Mode::Batched, None, self.scale.duration(MAX_RATE_SECS)).await?;
+            let (produced, consumed) =
+                server.round_trip(Mode::Batched, None, self.scale.duration(MAX_RATE_SECS)).await?;
             Ok((Throughput::new(produced.rate, produced.events, &produced.usage), consumed))
         };
         let results = turns::alternate(&self.servers, LIBRDKAFKA_TIME_BUDGET, turn).await?;
@@ -61,12 +62,14 @@ impl Comparisons<'_> {
         let mut figures = Vec::new();
         for (rate, mode, batching) in PACED_LOADS {
             let turn = async |server: &TestServer<'_>| {
-                let (produced, _) = server.round_trip(mode, Some(rate), self.scale.duration(PACED_SECS)).await?;
+                let (produced, _) =
+                    server.round_trip(mode, Some(rate), self.scale.duration(PACED_SECS)).await?;
                 let ack = produced.ack.ok_or_else(|| BenchError::other("no event was acknowledged"))?;
                 Ok(AckLatency { p50: ack.p50, p99: ack.p99, invalid: produced.invalid })
             };
             let results = turns::alternate(&self.servers, LATENCY_TIME_BUDGET, turn).await?;
-            let label = format!("p99 of a produce by librdkafka at {} events a second, {batching}", count(rate));
+            let label =
+                format!("p99 of a produce by librdkafka at {} events a second, {batching}", count(rate));
             figures.push(turns::latency_figure(&label, &results));
             if mode == Mode::Single {
                 let p99 = median(&results[0], |latency| latency.p99 as f64);

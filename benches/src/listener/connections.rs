@@ -48,8 +48,8 @@ pub async fn measure(server: &TestServer<'_>, scale: Scale) -> Result<Figure, Be
     let topic = server.new_topic().await?;
     let name = TopicName(StrBytes::from_string(topic.clone()));
     let open = async |connections: u64| {
-        let opening =
-            futures::stream::iter(0..connections).map(|number| connect_and_produce(server.broker.address, &name, number));
+        let opening = futures::stream::iter(0..connections)
+            .map(|number| connect_and_produce(server.broker.address, &name, number));
         opening.buffer_unordered(CONNECT_CONCURRENCY).try_collect::<Vec<_>>().await
     };
     let memory = || server.nodes.iter().map(|node| resident_bytes(node.pid)).sum::<Result<u64, _>>();
@@ -75,26 +75,42 @@ pub async fn measure(server: &TestServer<'_>, scale: Scale) -> Result<Figure, Be
 }
 
 /// Connects and sends ApiVersions, Metadata and Produce, as a real client does.
-async fn connect_and_produce(address: SocketAddr, topic: &TopicName, number: u64) -> Result<TcpStream, BenchError> {
+async fn connect_and_produce(
+    address: SocketAddr,
+    topic: &TopicName,
+    number: u64,
+) -> Result<TcpStream, BenchError> {
     let mut connection = TcpStream::connect(address).await.map_err(io("connect to the Kafka listener"))?;
-    let versions = send_request(&mut connection, API_VERSIONS_VERSION, &ApiVersionsRequest::default()).await?;
+    let versions =
+        send_request(&mut connection, API_VERSIONS_VERSION, &ApiVersionsRequest::default()).await?;
     let requested_topic = MetadataRequestTopic::default().with_name(Some(topic.clone()));
-    let metadata =
-        send_request(&mut connection, METADATA_VERSION, &MetadataRequest::default().with_topics(Some(vec![requested_topic]))).await?;
+    let metadata = send_request(
+        &mut connection,
+        METADATA_VERSION,
+        &MetadataRequest::default().with_topics(Some(vec![requested_topic])),
+    )
+    .await?;
 
     let mut batch = BatchBuilder::new(Codec::None);
-    batch.push(&Event { value: Some(vec![0; VALUE_BYTES].into()), ..Event::default() }).map_err(codec_error)?;
+    batch
+        .push(&Event { value: Some(vec![0; VALUE_BYTES].into()), ..Event::default() })
+        .map_err(codec_error)?;
     let partition = PartitionProduceData::default()
         .with_index((number % u64::from(PARTITIONS)) as i32)
         .with_records(Some(batch.build().map_err(codec_error)?));
     let events = TopicProduceData::default().with_name(topic.clone()).with_partition_data(vec![partition]);
     let request = ProduceRequest::default().with_acks(-1).with_timeout_ms(DEFAULT_TIMEOUT.as_millis() as i32);
-    let produced = send_request(&mut connection, PRODUCE_VERSION, &request.with_topic_data(vec![events])).await?;
+    let produced =
+        send_request(&mut connection, PRODUCE_VERSION, &request.with_topic_data(vec![events])).await?;
 
     let mut codes = vec![versions.error_code];
     codes.extend(metadata.topics.iter().map(|topic| topic.error_code));
     codes.extend(
-        produced.responses.iter().flat_map(|topic| &topic.partition_responses).map(|response| response.error_code),
+        produced
+            .responses
+            .iter()
+            .flat_map(|topic| &topic.partition_responses)
+            .map(|response| response.error_code),
     );
     if codes != [0; 3] {
         return Err(BenchError::other(format!(
@@ -122,7 +138,8 @@ async fn send_request<R: Request>(
         connection.read_exact(&mut response).await?;
         Ok(Bytes::from(response))
     };
-    let response = timeout(DEFAULT_TIMEOUT, exchange).await.unwrap_or_else(|elapsed| Err(std::io::Error::from(elapsed)));
+    let response =
+        timeout(DEFAULT_TIMEOUT, exchange).await.unwrap_or_else(|elapsed| Err(std::io::Error::from(elapsed)));
     let mut response = response.map_err(io("get an answer of the Kafka listener"))?;
     ResponseHeader::decode(&mut response, R::Response::header_version(version)).map_err(codec_error)?;
     R::Response::decode(&mut response, version).map_err(codec_error)

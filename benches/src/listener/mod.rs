@@ -3,8 +3,8 @@
 //!
 //! A run that loses or duplicates an event produces no result.
 
-mod connections;
 mod comparisons;
+mod connections;
 mod test_server;
 mod turns;
 
@@ -19,7 +19,7 @@ use crate::error::{BenchError, io};
 use crate::figures::FigureSet;
 use crate::kafka::{Broker, Kafka, Options};
 use crate::meridian::MeridianCluster;
-use crate::plan::{Flush, Topology, Security, System, Tuning};
+use crate::plan::{Flush, Security, System, Topology, Tuning};
 use crate::run::WARM_UP_BYTES;
 use crate::site::{self, Site};
 use crate::{disk_baseline, limits};
@@ -46,7 +46,9 @@ pub async fn measure(scale: f64, only: &[String], dir: PathBuf) -> Result<String
     // Without security, `[listen]` is the last table of the config, so this line extends it.
     let listen = format!("kafka = \"{address}\"\n");
     let (binary, node_dir) = (figures.bench().tools.meridian(), dir.join("meridian"));
-    let cluster = MeridianCluster::start_with(binary, Security::Off, Topology::SingleNode, &sites, node_dir, &listen).await?;
+    let cluster =
+        MeridianCluster::start_with(binary, Security::Off, Topology::SingleNode, &sites, node_dir, &listen)
+            .await?;
     let listener = Broker::new(address)?;
     let ours = TestServer::new("meridian", &listener, cluster.nodes(), &dir);
     // Measure connections first: memory freed after a load would be reused and hide their cost.

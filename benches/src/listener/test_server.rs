@@ -11,15 +11,15 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
 use super::turns::Throughput;
+use crate::ack_tracker::AckTracker;
 use crate::cluster::{Reader, Sender};
 use crate::error::{BenchError, io};
 use crate::kafka::{Broker, Mode};
 use crate::measure::build_outcome;
 use crate::pace::Clock;
-use crate::plan::{Topology, PublishLoad, BatchMode, Timings, Tuning};
+use crate::plan::{BatchMode, PublishLoad, Timings, Topology, Tuning};
 use crate::record::Outcome;
-use crate::ack_tracker::AckTracker;
-use crate::usage::{CpuSnapshot, Usage, NodeProcess};
+use crate::usage::{CpuSnapshot, NodeProcess, Usage};
 use crate::warm::WarmUp;
 use crate::{load, read};
 
@@ -106,7 +106,11 @@ impl<'a> TestServer<'a> {
         // The latency tuning keeps the client's default fetch size.
         let reader = Reader::Kafka(self.broker.reader(topic, Tuning::Latency)?);
         let (read, usage) = self.with_usage(read::read(reader, Duration::MAX, clock, total)).await?;
-        Ok(Throughput::new(events as f64 / read.last.saturating_sub(read.first).as_secs_f64(), events, &usage))
+        Ok(Throughput::new(
+            events as f64 / read.last.saturating_sub(read.first).as_secs_f64(),
+            events,
+            &usage,
+        ))
     }
 
     /// Runs `work` and also returns the server's resource usage during it.

@@ -69,7 +69,8 @@ pub fn median<T>(turns: &[T], value_of: impl Fn(&T) -> f64) -> f64 {
 /// Compares Meridian's throughput with Kafka's.
 pub fn throughput_figure<T>(label: &str, results: &[Vec<T>; 2], rate: impl Fn(&T) -> Throughput) -> Figure {
     let [(ours, our_text), (theirs, their_text)] = results.each_ref().map(|turns| {
-        let (events, cpu) = (median(turns, |turn| rate(turn).events), median(turns, |turn| rate(turn).cpu_per_event));
+        let (events, cpu) =
+            (median(turns, |turn| rate(turn).events), median(turns, |turn| rate(turn).cpu_per_event));
         (events, format!("{} ({:.1} µs of CPU each)", count(events.round() as u64), cpu * 1e6))
     });
     Figure {
@@ -127,14 +128,16 @@ mod tests {
     #[test]
     fn compares_rates_by_median() {
         let turns = |rates: [f64; 3]| rates.map(|events| Throughput { events, cpu_per_event: 2e-6 }).to_vec();
-        let figure = throughput_figure("produced", &[turns([9e3, 1.0, 3e3]), turns([2e3, 1e9, 1e3])], |rate| *rate);
+        let figure =
+            throughput_figure("produced", &[turns([9e3, 1.0, 3e3]), turns([2e3, 1e9, 1e3])], |rate| *rate);
         assert_eq!([figure.label, figure.ours], ["produced, beside Kafka", "3,000 (2.0 µs of CPU each)"]);
         assert_eq!((figure.value, figure.bound), (1.5, Some(Bound::AtLeast(1.0))));
     }
 
     #[test]
     fn reports_skipped_turns_and_missed_rate() {
-        let latency = |p99, invalid: Option<&str>| AckLatency { p50: 500, p99, invalid: invalid.map(str::to_owned) };
+        let latency =
+            |p99, invalid: Option<&str>| AckLatency { p50: 500, p99, invalid: invalid.map(str::to_owned) };
         let ours = vec![latency(1000, None), latency(3000, Some("sender late"))];
         let figure = latency_figure("p99", &[ours, vec![latency(4000, None); 2]]);
         assert_eq!(figure.label, "p99, beside Kafka; 2 of 3 turns");

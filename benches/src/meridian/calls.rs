@@ -12,8 +12,8 @@ use tokio::time::timeout;
 use super::Region;
 use super::connection::{EventClient, connect};
 use crate::DEFAULT_TIMEOUT;
-use crate::error::BenchError;
 use crate::ack_tracker::AckTracker;
+use crate::error::BenchError;
 
 /// A publisher that runs each call in its own task.
 pub struct UnaryPublisher {

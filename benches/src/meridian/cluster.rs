@@ -14,7 +14,7 @@ use super::node::{Node, NodeSpec};
 use super::security::{Credentials, issue_certificates};
 use crate::DEFAULT_TIMEOUT;
 use crate::error::{BenchError, io};
-use crate::plan::{PARTITIONS, Topology, Security};
+use crate::plan::{PARTITIONS, Security, Topology};
 use crate::site::Site;
 use crate::usage::NodeProcess;
 
@@ -148,7 +148,11 @@ impl MeridianCluster {
     ///
     /// # Errors
     /// Fails if a request is rejected.
-    pub async fn create_idle_streams(&self, streams: u64, retention: Option<Duration>) -> Result<(), BenchError> {
+    pub async fn create_idle_streams(
+        &self,
+        streams: u64,
+        retention: Option<Duration>,
+    ) -> Result<(), BenchError> {
         let client = &self.regions[0].client;
         let retention_ms = retention.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
         let settings = StreamSettings { partitions: PARTITIONS, retention_ms, ..StreamSettings::default() };
@@ -216,8 +220,9 @@ impl MeridianCluster {
             let stored_bytes: u64 = admin.list_lanes(stream).await?.iter().map(|lane| lane.bytes).sum();
             let gaps = admin.list_gaps().await?;
             if stored_bytes < retention_bytes || !gaps.is_empty() {
-                let message =
-                    format!("region {name} has {stored_bytes} bytes of {retention_bytes} of {stream}, and missed {gaps:?}");
+                let message = format!(
+                    "region {name} has {stored_bytes} bytes of {retention_bytes} of {stream}, and missed {gaps:?}"
+                );
                 return Err(BenchError::other(message));
             }
         }

@@ -7,7 +7,7 @@ use hyper_util::rt::TokioIo;
 use meridian_sdk::v1::event_service_client::EventServiceClient;
 use meridian_sdk::v1::group_service_client::GroupServiceClient;
 use meridian_sdk::v1::queue_service_client::QueueServiceClient;
-use meridian_tls::{ClientTls, MaybeTlsStream, TlsFiles, ServerIdentity};
+use meridian_tls::{ClientTls, MaybeTlsStream, ServerIdentity, TlsFiles};
 use tokio::net::TcpStream;
 use tonic::codegen::InterceptedService;
 use tonic::codegen::http::Uri;

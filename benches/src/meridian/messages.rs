@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use meridian_batch::{BatchBuilder, Codec, Event};
 use meridian_sdk::types::{Timestamp, partition_for_key};
-use meridian_sdk::v1::publish_batches_response::Result as Answer;
+use meridian_sdk::v1::publish_batches_response::Result as BatchOutcome;
 use meridian_sdk::v1::{PublishBatchesRequest, PublishBatchesResponse, StreamRef};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
@@ -19,9 +19,9 @@ use tonic::Streaming;
 
 use super::Region;
 use super::connection::connect;
+use crate::ack_tracker::AckTracker;
 use crate::error::BenchError;
 use crate::plan::PARTITIONS;
-use crate::ack_tracker::AckTracker;
 
 /// Due times of the unacknowledged events, by request ID.
 type InFlight = Arc<Mutex<HashMap<u64, Duration>>>;
@@ -83,16 +83,21 @@ async fn receive_responses(
         let response = match responses.message().await {
             Ok(Some(response)) => response,
             Ok(None) if in_flight.lock().is_empty() => return,
-            Ok(None) => return tracker.record_failure(BenchError::other("the stream ended before all was answered")),
+            Ok(None) => {
+                return tracker.record_failure(BenchError::other("the stream ended before all was answered"));
+            }
             Err(status) => return tracker.record_failure(status.into()),
         };
         let due = in_flight.lock().remove(&response.request_id);
         match (response.result, due) {
-            (Some(Answer::Published(_)), Some(due)) => tracker.record_ack(due),
-            (Some(Answer::Error(error)), _) => {
+            (Some(BatchOutcome::Published(_)), Some(due)) => tracker.record_ack(due),
+            (Some(BatchOutcome::Error(error)), _) => {
                 return tracker.record_failure(BenchError::other(format!("refused: {}", error.message)));
             }
-            _ => return tracker.record_failure(BenchError::other("an answer says nothing, or of no request of ours")),
+            _ => {
+                return tracker
+                    .record_failure(BenchError::other("an answer says nothing, or of no request of ours"));
+            }
         }
     }
 }

@@ -70,12 +70,20 @@ impl Node {
     ///
     /// # Errors
     /// Fails if formatting or spawning fails.
-    pub async fn start(binary: &Path, spec: NodeSpec, all_specs: &[NodeSpec], dir: PathBuf) -> Result<Self, BenchError> {
+    pub async fn start(
+        binary: &Path,
+        spec: NodeSpec,
+        all_specs: &[NodeSpec],
+        dir: PathBuf,
+    ) -> Result<Self, BenchError> {
         std::fs::create_dir_all(&dir).map_err(io("make a node's folder"))?;
         std::fs::write(dir.join("node.toml"), config(&spec, all_specs)).map_err(io("write a node.toml"))?;
         let mut format = command(binary, "format", &spec, &dir)?;
         if !format.status().await.map_err(io("format a node"))?.success() {
-            return Err(BenchError::other(format!("a node cannot be formatted; it said:\n{}", read_logs(&dir))));
+            return Err(BenchError::other(format!(
+                "a node cannot be formatted; it said:\n{}",
+                read_logs(&dir)
+            )));
         }
         let process = command(binary, "serve", &spec, &dir)?.spawn().map_err(io("start a node"))?;
         Ok(Self { spec, dir, process })

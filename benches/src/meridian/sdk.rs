@@ -11,8 +11,8 @@ use tokio::time::timeout;
 
 use super::Region;
 use crate::DEFAULT_TIMEOUT;
-use crate::error::BenchError;
 use crate::ack_tracker::AckTracker;
+use crate::error::BenchError;
 
 /// An SDK publisher and the task that receives its acks.
 pub struct SdkPublisher {
@@ -79,7 +79,8 @@ async fn receive_acks(mut receiver: mpsc::UnboundedReceiver<PendingEvent>, track
                 Ok(Ok(ack)) => tracker.record_ack_at(due, receiver + ack.latency),
                 Ok(Err(error)) => return tracker.record_failure(error.into()),
                 Err(_) => {
-                    return tracker.record_failure(BenchError::other("an event was not acknowledged in time"));
+                    return tracker
+                        .record_failure(BenchError::other("an event was not acknowledged in time"));
                 }
             }
         }

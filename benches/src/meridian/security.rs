@@ -7,7 +7,7 @@ use std::process::Stdio;
 use meridian_sdk::{ApiKey, read_api_key};
 use tokio::process::Command;
 
-use super::node::{PKI_DIR, CLUSTER_UUID, Node, NodeSpec};
+use super::node::{CLUSTER_UUID, Node, NodeSpec, PKI_DIR};
 use crate::error::{BenchError, io};
 
 /// Client credentials for a secure cluster.
@@ -25,7 +25,8 @@ impl Credentials {
     /// # Errors
     /// Fails if the node has no owner key.
     pub fn load(cluster_dir: &Path, founder: &Node) -> Result<Self, BenchError> {
-        let key = read_api_key(&founder.owner_key_path()).map_err(|error| BenchError::other(error.to_string()))?;
+        let key =
+            read_api_key(&founder.owner_key_path()).map_err(|error| BenchError::other(error.to_string()))?;
         Ok(Self { ca: cluster_dir.join(PKI_DIR).join("ca.crt"), key })
     }
 }
@@ -34,7 +35,11 @@ impl Credentials {
 ///
 /// # Errors
 /// Fails if `meridian pki` fails.
-pub async fn issue_certificates(binary: &Path, cluster_dir: &Path, specs: &[NodeSpec]) -> Result<(), BenchError> {
+pub async fn issue_certificates(
+    binary: &Path,
+    cluster_dir: &Path,
+    specs: &[NodeSpec],
+) -> Result<(), BenchError> {
     let hosts: BTreeSet<String> = specs.iter().map(|spec| spec.site.address.to_string()).collect();
     let hosts = Vec::from_iter(hosts).join(",");
     let (mut init, mut issue) = (Command::new(binary), Command::new(binary));
@@ -46,7 +51,9 @@ pub async fn issue_certificates(binary: &Path, cluster_dir: &Path, specs: &[Node
         let output = command.output().await.map_err(io("run `meridian pki`"))?;
         if !output.status.success() {
             let stderr = String::from_utf8_lossy(&output.stderr);
-            return Err(BenchError::other(format!("`meridian pki` makes no certificates; it said:\n{stderr}")));
+            return Err(BenchError::other(format!(
+                "`meridian pki` makes no certificates; it said:\n{stderr}"
+            )));
         }
     }
     Ok(())

@@ -9,7 +9,7 @@ use meridian_sdk::v1::{QueueSettings, ReceiveRequest, SettleRequest, Settlement,
 use super::Region;
 use super::connection::{QueueClient, connect_queues};
 use crate::error::BenchError;
-use crate::round::{QueueRound, MAX_BATCH_EVENTS, RECEIVE_TIMEOUT};
+use crate::round::{MAX_BATCH_EVENTS, QueueRound, RECEIVE_TIMEOUT};
 
 pub struct Worker {
     client: QueueClient,
@@ -63,8 +63,10 @@ impl Worker {
             }
             let mut settlements = Vec::with_capacity(leased.len());
             for leased_event in leased {
-                round.record_delivery(&leased_event.event.and_then(|event| event.value).unwrap_or_default())?;
-                settlements.push(Settlement { lease: leased_event.lease, outcome: Some(Outcome::Done(true)) });
+                round
+                    .record_delivery(&leased_event.event.and_then(|event| event.value).unwrap_or_default())?;
+                settlements
+                    .push(Settlement { lease: leased_event.lease, outcome: Some(Outcome::Done(true)) });
             }
             let events = settlements.len();
             let (stream, group) = (Some(self.stream.clone()), self.queue.clone());
@@ -87,11 +89,11 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::meridian::{SdkPublisher, MeridianCluster};
-    use crate::pace::{EventGenerator, Stamp};
-    use crate::plan::{Topology, Security, Timings};
-    use crate::site;
     use crate::ack_tracker::AckTracker;
+    use crate::meridian::{MeridianCluster, SdkPublisher};
+    use crate::pace::{EventGenerator, Stamp};
+    use crate::plan::{Security, Timings, Topology};
+    use crate::site;
 
     const EVENTS: u64 = 500;
 
@@ -101,7 +103,9 @@ mod tests {
         let binary = meridian_chaos_live::binary::meridian().unwrap();
         let (topology, data_dir) = (Topology::SingleNode, dir.path().join("world"));
         let cluster =
-            MeridianCluster::start(&binary, Security::Off, topology, &site::loopback(topology), data_dir).await.unwrap();
+            MeridianCluster::start(&binary, Security::Off, topology, &site::loopback(topology), data_dir)
+                .await
+                .unwrap();
         cluster.create_stream("jobs").await.unwrap();
         let region = &cluster.regions()[0];
         let workers = Worker::join(region, ("jobs", "workers"), 2).await.unwrap();

@@ -13,7 +13,7 @@ use crate::cluster::Cluster;
 use crate::error::BenchError;
 use crate::figures::{Figure, FigureSet};
 use crate::measure::Bench;
-use crate::plan::{Bound, Flush, Topology, Security, Sync, System, Tuning};
+use crate::plan::{Bound, Flush, Security, Sync, System, Topology, Tuning};
 use crate::round::{MAX_BATCH_EVENTS, WORKERS};
 use crate::site;
 use crate::text::count;
@@ -73,14 +73,20 @@ pub async fn measure(scale: f64, only: &[String], dir: PathBuf) -> Result<String
     let mut figures = FigureSet::new(scale, only, &NAMES, &systems, dir).await?;
     let scale = figures.scale;
     eprintln!("{MERIDIAN}");
-    let ours = Box::pin(measure_rate(&figures.bench(), System::Meridian(Security::Off), scale.count(EVENTS_PER_ROUND))).await?;
+    let ours = Box::pin(measure_rate(
+        &figures.bench(),
+        System::Meridian(Security::Off),
+        scale.count(EVENTS_PER_ROUND),
+    ))
+    .await?;
     for name in figures.names.clone() {
         if name == MERIDIAN {
             figures.add(vec![absolute_figure(ours)]);
         }
         for peer in PEERS.iter().filter(|peer| peer.name == name) {
             eprintln!("{}", peer.system.name());
-            let theirs = Box::pin(measure_rate(&figures.bench(), peer.system, scale.count(peer.events))).await?;
+            let theirs =
+                Box::pin(measure_rate(&figures.bench(), peer.system, scale.count(peer.events))).await?;
             figures.add(vec![comparison_figure(ours, peer, theirs)]);
         }
     }

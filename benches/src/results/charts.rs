@@ -3,7 +3,7 @@
 use plotters::coord::ranged1d::ValueFormatter;
 use plotters::prelude::*;
 
-use super::evaluation::{median, valid_outcomes, metric_value};
+use super::evaluation::{median, metric_value, valid_outcomes};
 use super::format_number;
 use crate::error::BenchError;
 use crate::latency::Quantiles;
@@ -55,7 +55,9 @@ pub struct Chart {
 pub fn draw(rows: &[Row], records: &[Record]) -> Result<Vec<Chart>, BenchError> {
     let is_growth = |row: &&Row| row.name.starts_with("growth-");
     let is_max_rate = |row: &&Row| {
-        row.cases.iter().any(|case| matches!(case.workload, Workload::Publish(load) if load.target_rate.is_none()))
+        row.cases
+            .iter()
+            .any(|case| matches!(case.workload, Workload::Publish(load) if load.target_rate.is_none()))
     };
     let mut charts = Vec::new();
     let throughput: Vec<&Row> = rows.iter().filter(is_max_rate).collect();
@@ -91,10 +93,11 @@ fn bar_chart(
     let mut bars = Vec::new();
     for row in rows {
         // Raw disk cases have no event rate.
-        let cases = row.cases.iter().enumerate().filter(|(_, case)| matches!(case.workload, Workload::Publish(_)));
+        let cases =
+            row.cases.iter().enumerate().filter(|(_, case)| matches!(case.workload, Workload::Publish(_)));
         for (index, case) in cases {
-            let values =
-                valid_outcomes(row.name, &case.name, records).filter_map(|(_, outcome)| metric_value(metric, outcome));
+            let values = valid_outcomes(row.name, &case.name, records)
+                .filter_map(|(_, outcome)| metric_value(metric, outcome));
             if let Some(median_value) = median(values.collect()) {
                 bars.push((format!("{}: {}", row.name, case.name), median_value, colour(row, index)));
             }
@@ -125,7 +128,8 @@ fn bar_chart(
 fn latency_chart(row: &Row, records: &[Record]) -> Result<Option<Chart>, BenchError> {
     let mut lines = Vec::new();
     for (index, case) in row.cases.iter().enumerate() {
-        let outcomes: Vec<_> = valid_outcomes(row.name, &case.name, records).map(|(_, outcome)| outcome).collect();
+        let outcomes: Vec<_> =
+            valid_outcomes(row.name, &case.name, records).map(|(_, outcome)| outcome).collect();
         for (kind, is_lag) in [("ack", false), ("lag", true)] {
             let latencies = outcomes
                 .iter()
@@ -181,8 +185,10 @@ fn latency_chart(row: &Row, records: &[Record]) -> Result<Option<Chart>, BenchEr
 fn median_curve(latencies: &[&Quantiles]) -> Vec<(f64, f64)> {
     let Some(first) = latencies.first() else { return Vec::new() };
     let point_at = |index: usize, percentile: f64| {
-        let values =
-            latencies.iter().filter_map(|turn| turn.curve.get(index)).map(|(_, micros)| *micros as f64 / 1000.0);
+        let values = latencies
+            .iter()
+            .filter_map(|turn| turn.curve.get(index))
+            .map(|(_, micros)| *micros as f64 / 1000.0);
         Some((nines(percentile), median(values.collect())?.max(0.001)))
     };
     let below_max = first.curve.iter().enumerate().filter(|(_, (percentile, _))| *percentile < 100.0);
@@ -242,7 +248,7 @@ fn render_svg(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plan::{Case, Topology, PublishLoad, BatchMode};
+    use crate::plan::{BatchMode, Case, PublishLoad, Topology};
     use crate::record::Outcome;
 
     #[test]

@@ -1,6 +1,6 @@
 //! Evaluates the recorded results against their targets.
 
-use crate::plan::{Bound, Target, Metric, Row};
+use crate::plan::{Bound, Metric, Row, Target};
 use crate::record::{Outcome, Record};
 
 /// The result of checking one target.
@@ -151,7 +151,10 @@ mod tests {
         records.extend([record("a", 2, 30.0, false), record("b", 2, 10.0, false)]);
         records.extend([record("a", 3, 20.0, false), record("b", 3, 5.0, false)]);
         let evaluation = Evaluation::new(&row, &target(AtLeast(2.0)), &records);
-        assert_eq!((evaluation.ours, evaluation.theirs, evaluation.value), (Some(20.0), Some(10.0), Some(2.0)));
+        assert_eq!(
+            (evaluation.ours, evaluation.theirs, evaluation.value),
+            (Some(20.0), Some(10.0), Some(2.0))
+        );
         assert_eq!((evaluation.range, evaluation.verdict()), (Some((1.0, 4.0)), "reached"));
         assert_eq!(Evaluation::new(&row, &target(AtMost(1.9)), &records).verdict(), "MISSED");
         let above = Evaluation::new(&row, &target(Above(10.0)), &records);

@@ -1,7 +1,7 @@
 //! Renders the recorded results as a Markdown report.
 
-mod evaluation;
 mod charts;
+mod evaluation;
 #[cfg(test)]
 mod tests;
 
@@ -9,14 +9,14 @@ use crate::error::BenchError;
 use crate::latency::Quantiles;
 use crate::limits::{MachineLimits, SyncRate};
 use crate::machine::Machine;
-use crate::plan::{Bound, Metric, Row, Timings, Sync, System, VALUE_BYTES};
+use crate::plan::{Bound, Metric, Row, Sync, System, Timings, VALUE_BYTES};
 use crate::record::{Outcome, Record};
 use crate::server::Profile;
 use crate::text::{Table, count, mib, quantiles};
-pub use evaluation::median;
 pub use charts::Chart;
+pub use evaluation::median;
 
-use evaluation::{Evaluation, valid_outcomes, metric_value, metric_label};
+use evaluation::{Evaluation, metric_label, metric_value, valid_outcomes};
 
 /// Directory of the charts, relative to the report.
 pub const CHART_DIR: &str = "pictures";
@@ -252,7 +252,8 @@ impl Report<'_> {
         for case in &row.cases {
             let outcomes: Vec<&Outcome> =
                 valid_outcomes(row.name, &case.name, self.records).map(|(_, outcome)| outcome).collect();
-            let cell = |metric| format_spread(outcomes.iter().filter_map(|o| metric_value(metric, o)).collect());
+            let cell =
+                |metric| format_spread(outcomes.iter().filter_map(|o| metric_value(metric, o)).collect());
             let client_cpu = |o: &&Outcome| (o.events > 0).then(|| o.usage.own * 1e6 / o.events as f64);
             table.add_row(vec![
                 case.name.clone(),
@@ -329,7 +330,9 @@ fn format_spread(values: Vec<f64>) -> String {
     let several = values.len() > 1;
     match median(values) {
         None => "–".to_owned(),
-        Some(median) if several => format!("{} ({} to {})", format_number(median), format_number(min), format_number(max)),
+        Some(median) if several => {
+            format!("{} ({} to {})", format_number(median), format_number(min), format_number(max))
+        }
         Some(median) => format_number(median),
     }
 }
@@ -340,7 +343,13 @@ fn latency_cell<'a>(latencies: impl Iterator<Item = &'a Quantiles>) -> String {
     if latencies.is_empty() {
         return "–".to_owned();
     }
-    let format_quantile =
-        |pick: fn(&Quantiles) -> u64| format_spread(latencies.iter().map(|turn| pick(turn) as f64 / 1000.0).collect());
-    format!("{} / {} / {}", format_quantile(|turn| turn.p50), format_quantile(|turn| turn.p99), format_quantile(|turn| turn.max))
+    let format_quantile = |pick: fn(&Quantiles) -> u64| {
+        format_spread(latencies.iter().map(|turn| pick(turn) as f64 / 1000.0).collect())
+    };
+    format!(
+        "{} / {} / {}",
+        format_quantile(|turn| turn.p50),
+        format_quantile(|turn| turn.p99),
+        format_quantile(|turn| turn.max)
+    )
 }

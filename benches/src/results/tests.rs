@@ -1,7 +1,7 @@
 //! Tests the report with synthetic records.
 
 use super::*;
-use crate::plan::{Case, Target, Topology, PublishLoad, Security, BatchMode, Sync, System, Workload};
+use crate::plan::{BatchMode, Case, PublishLoad, Security, Sync, System, Target, Topology, Workload};
 
 fn row() -> Row {
     let case = |name: &str, system| {
@@ -46,7 +46,17 @@ fn render_report(records: &[Record], bench_profile: Profile) -> String {
     let (rows, limits) = ([row()], [limits(), limits()]);
     let (timings, server_profile) = (Timings::FULL, Some(bench_profile));
     let machine = &machine;
-    Report { rows: &rows, timings, machine, bench_profile, server_profile, limits: &limits, records, seconds: 7.0 }.render()
+    Report {
+        rows: &rows,
+        timings,
+        machine,
+        bench_profile,
+        server_profile,
+        limits: &limits,
+        records,
+        seconds: 7.0,
+    }
+    .render()
 }
 
 #[test]

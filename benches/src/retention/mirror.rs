@@ -8,12 +8,14 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use super::{Figure, Scale, REUSED_FILES_METRIC};
+use super::{Figure, REUSED_FILES_METRIC, Scale};
 use crate::cluster::Cluster;
-use crate::error::{BenchError, io};
 use crate::disk_baseline;
+use crate::error::{BenchError, io};
 use crate::measure::Bench;
-use crate::plan::{Case, Metric, Topology, PublishLoad, Row, Security, Timings, System, VALUE_BYTES, Workload};
+use crate::plan::{
+    Case, Metric, PublishLoad, Row, Security, System, Timings, Topology, VALUE_BYTES, Workload,
+};
 use crate::results::median;
 use crate::rows;
 use crate::site;
@@ -81,7 +83,9 @@ pub async fn measure(bench: &Bench<'_>, scale: Scale) -> Result<Vec<Figure>, Ben
         let theirs = figure.theirs.unwrap_or_default();
         let (ours, baseline) = (median_rate(figure.ours), median_rate(theirs));
         figures.push(Figure {
-            label: format!("{ROW}, events a second, {reused} of {files_started} files used again; beside {theirs}"),
+            label: format!(
+                "{ROW}, events a second, {reused} of {files_started} files used again; beside {theirs}"
+            ),
             ours: count(ours.round() as u64),
             baseline: count(baseline.round() as u64),
             value: ours / baseline,
@@ -146,7 +150,8 @@ async fn fill_recycle_pool(
     let (mut total_events, mut volume_files) = (0, Vec::new());
     for _ in 0..MAX_ATTEMPTS {
         let started = Instant::now();
-        let (warmed_events, rate) = bench.publish_until_warm(cluster, topology, load, (STREAM, total_events)).await?;
+        let (warmed_events, rate) =
+            bench.publish_until_warm(cluster, topology, load, (STREAM, total_events)).await?;
         total_events = warmed_events;
         while started.elapsed() < FULL_SPEED_DURATION {
             total_events += bench.send_burst(cluster, topology, load, (STREAM, total_events)).await?;

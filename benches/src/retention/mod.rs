@@ -14,7 +14,7 @@ use crate::error::{BenchError, io};
 use crate::figures::{Figure, FigureSet, Scale};
 use crate::measure::Bench;
 use crate::meridian::MeridianCluster;
-use crate::plan::{Topology, Security, Sync, System};
+use crate::plan::{Security, Sync, System, Topology};
 use crate::site::Site;
 
 const MIRROR: &str = "mirror";
@@ -29,7 +29,8 @@ fn settings(scale: Scale) -> String {
     if scale.0 >= 1.0 {
         return String::new();
     }
-    let (file_mib, interval_ms) = ((64.0 * scale.0).max(MIN_FILE_MIB) as u64, scale.duration(10.0).as_millis());
+    let (file_mib, interval_ms) =
+        ((64.0 * scale.0).max(MIN_FILE_MIB) as u64, scale.duration(10.0).as_millis());
     format!("\n[storage]\nfile_bytes = \"{file_mib}MiB\"\nretention_check_every = \"{interval_ms}ms\"\n")
 }
 
@@ -60,7 +61,15 @@ pub async fn measure(scale: f64, only: &[String], dir: PathBuf) -> Result<String
 async fn start_cluster(bench: &Bench<'_>, scale: Scale) -> Result<MeridianCluster, BenchError> {
     let (sites, dir) = ([Site::loopback("us")], bench.dir.to_path_buf());
     let settings = settings(scale);
-    MeridianCluster::start_with(bench.tools.meridian(), Security::Off, Topology::SingleNode, &sites, dir, &settings).await
+    MeridianCluster::start_with(
+        bench.tools.meridian(),
+        Security::Off,
+        Topology::SingleNode,
+        &sites,
+        dir,
+        &settings,
+    )
+    .await
 }
 
 /// Returns the disk space used by the volume's files, excluding preallocated ones.

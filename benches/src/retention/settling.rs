@@ -6,11 +6,11 @@ use tokio::time::sleep;
 
 use super::{Figure, Scale, start_cluster};
 use crate::DEFAULT_TIMEOUT;
+use crate::ack_tracker::PublishStats;
 use crate::cluster::Cluster;
 use crate::error::BenchError;
 use crate::measure::Bench;
 use crate::plan::{Bound, PublishLoad, VALUE_BYTES};
-use crate::ack_tracker::PublishStats;
 use crate::text::quantiles;
 
 const RETAINED_STREAM: &str = "kept";
@@ -63,7 +63,8 @@ pub async fn measure(bench: &Bench<'_>, scale: Scale) -> Result<Vec<Figure>, Ben
     };
     let (before, during) = (ack_quantiles(&before)?, ack_quantiles(&during)?);
     // If few dead bytes remain, settling finished before the load did.
-    let note = if dead_bytes > DONE_THRESHOLD_BYTES { "to its end" } else { "NOT to its end: take larger sizes" };
+    let note =
+        if dead_bytes > DONE_THRESHOLD_BYTES { "to its end" } else { "NOT to its end: take larger sizes" };
     Ok(vec![Figure {
         label: format!("p99 of an acknowledgement while {settled} files are settled, {note}"),
         ours: format!("{} ms", quantiles(&during)),

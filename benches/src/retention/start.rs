@@ -4,11 +4,11 @@ use std::time::Instant;
 
 use tokio::time::sleep;
 
-use super::{Figure, Scale, volume_bytes, start_cluster};
+use super::{Figure, Scale, start_cluster, volume_bytes};
 use crate::DEFAULT_TIMEOUT;
 use crate::cluster::Cluster;
-use crate::error::{BenchError, io};
 use crate::disk_baseline::{self, drop_page_cache};
+use crate::error::{BenchError, io};
 use crate::measure::Bench;
 use crate::plan::{Bound, VALUE_BYTES};
 use crate::text::mib;

@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 use meridian_sdk::v1::StreamSettings;
 use tokio::time::sleep;
 
-use super::{Figure, Scale, REUSED_FILES_METRIC, volume_bytes, start_cluster};
+use super::{Figure, REUSED_FILES_METRIC, Scale, start_cluster, volume_bytes};
 use crate::DEFAULT_TIMEOUT;
 use crate::cluster::Cluster;
-use crate::error::BenchError;
 use crate::disk_baseline;
+use crate::error::BenchError;
 use crate::measure::Bench;
-use crate::plan::{Bound, PARTITIONS, PublishLoad, BatchMode, VALUE_BYTES};
+use crate::plan::{BatchMode, Bound, PARTITIONS, PublishLoad, VALUE_BYTES};
 use crate::text::mib;
 use crate::usage::disk_bytes_written;
 
@@ -35,7 +35,10 @@ pub async fn measure(bench: &Bench<'_>, scale: Scale) -> Result<Vec<Figure>, Ben
     let node = cluster.meridian()?.first_node().node_process();
     let before = disk_bytes_written(node.pid)?;
     let events = TURNOVERS * live / VALUE_BYTES as u64;
-    let load = PublishLoad { max_events: Some(events), ..PublishLoad::max_rate(BatchMode::Batches(BATCH_BYTES), None) };
+    let load = PublishLoad {
+        max_events: Some(events),
+        ..PublishLoad::max_rate(BatchMode::Batches(BATCH_BYTES), None)
+    };
     let published = bench.send(&cluster, STREAM, load, bench.timings).await?;
     let bytes = (published.total * VALUE_BYTES as u64) as f64;
     let rate = bytes / published.last_ack.as_secs_f64();

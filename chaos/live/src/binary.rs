@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::error::{Context as _, ChaosError};
+use crate::error::{ChaosError, Context as _};
 
 /// Returns the path of the `meridian` binary.
 ///
@@ -34,7 +34,11 @@ fn build(dir: &Path) -> Result<(), ChaosError> {
         .args(["-p", "meridian-cli", "-p", "meridian-workspace-hack"])
         .status()
         .context("cargo build")?;
-    if status.success() { Ok(()) } else { Err(ChaosError::tool(format!("the binary cannot be built ({status})"))) }
+    if status.success() {
+        Ok(())
+    } else {
+        Err(ChaosError::tool(format!("the binary cannot be built ({status})")))
+    }
 }
 
 /// Hard-links the binary into `dir`, so that a concurrent rebuild does not affect the cluster.

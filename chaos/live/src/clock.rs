@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::error::{Context as _, ChaosError};
+use crate::error::{ChaosError, Context as _};
 
 /// Install locations on Debian and its derivatives.
 const LIBFAKETIME_PATHS: [&str; 3] = [
@@ -26,7 +26,8 @@ impl FakeClock {
     /// Returns [`ChaosError::Skip`] without libfaketime.
     pub fn new(file: &Path) -> Result<Self, ChaosError> {
         let library = LIBFAKETIME_PATHS.iter().map(PathBuf::from).find(|path| path.exists());
-        let library = library.ok_or_else(|| ChaosError::Skip("this machine has no libfaketime".to_owned()))?;
+        let library =
+            library.ok_or_else(|| ChaosError::Skip("this machine has no libfaketime".to_owned()))?;
         let clock = Self { library, file: file.to_owned() };
         clock.set_offset(0)?;
         Ok(clock)

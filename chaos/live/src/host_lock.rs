@@ -7,10 +7,10 @@ use std::path::PathBuf;
 
 use rustix::fs::{FlockOperation, flock};
 
-use crate::disk::{PowerFs, SmallDisk};
-use crate::net::Namespaces;
-use crate::error::{Context as _, ChaosError};
 use crate::cluster::LiveCluster;
+use crate::disk::{PowerFs, SmallDisk};
+use crate::error::{ChaosError, Context as _};
+use crate::net::Namespaces;
 
 /// Prevents other live clusters from starting. The kernel releases the lock when the process exits, even after a crash.
 #[derive(Debug)]

@@ -4,10 +4,12 @@
 //! The host's own network, disks and clock are never touched. Everything runs in dedicated namespaces, mounts and files
 //! with a common prefix, so that the next run can remove what an interrupted run left behind.
 
-mod host_lock;
 pub mod binary;
 pub mod clock;
+pub mod cluster;
 pub mod disk;
+pub mod error;
+mod host_lock;
 pub mod invariants;
 pub mod net;
 pub mod record;
@@ -15,9 +17,7 @@ pub mod runner;
 pub mod scenario;
 pub mod shell;
 mod skipped;
-pub mod error;
 pub mod wan;
-pub mod cluster;
 
 pub use host_lock::HostLock;
 pub use skipped::{or_skip, print_line};

@@ -4,10 +4,10 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use meridian_chaos_live::runner::{RunStatus, RunLog, run_once, table};
-use meridian_chaos_live::print_line;
-use meridian_chaos_live::scenario::{RunOptions, Scenario, all};
 use meridian_chaos_live::error::ChaosError;
+use meridian_chaos_live::print_line;
+use meridian_chaos_live::runner::{RunLog, RunStatus, run_once, table};
+use meridian_chaos_live::scenario::{RunOptions, Scenario, all};
 use rand::RngExt as _;
 
 /// Faults of the network, the disk and the clock on real processes.
@@ -87,7 +87,9 @@ fn run(
     seed: Option<u64>,
     short: bool,
 ) -> Result<bool, ChaosError> {
-    if (1..=times).all(|repetition| scenarios.iter().all(|scenario| state.contains(scenario.name, repetition))) {
+    if (1..=times)
+        .all(|repetition| scenarios.iter().all(|scenario| state.contains(scenario.name, repetition)))
+    {
         // The previous run is complete, so start a new one.
         state = state.reset()?;
     }
@@ -101,7 +103,9 @@ fn run(
             let result = run_once(scenario, RunOptions { seed, short }, repetition);
             match &result.ended {
                 RunStatus::Ok => print_line(&format!("   OK after {:.0} s", result.seconds)),
-                RunStatus::Failed(message) => print_line(&format!("   FAILED after {:.0} s:\n{message}", result.seconds)),
+                RunStatus::Failed(message) => {
+                    print_line(&format!("   FAILED after {:.0} s:\n{message}", result.seconds))
+                }
                 RunStatus::Skipped(reason) => print_line(&format!("SKIPPED: {}: {reason}", scenario.name)),
             }
             state.add(result)?;

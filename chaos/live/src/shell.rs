@@ -4,10 +4,11 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::error::{Context as _, ChaosError};
+use crate::error::{ChaosError, Context as _};
 
 /// Searched instead of `PATH`, which may lack the sbin directories.
-const SEARCH_DIRS: [&str; 6] = ["/usr/sbin", "/usr/bin", "/sbin", "/bin", "/usr/local/sbin", "/usr/local/bin"];
+const SEARCH_DIRS: [&str; 6] =
+    ["/usr/sbin", "/usr/bin", "/sbin", "/bin", "/usr/local/sbin", "/usr/local/bin"];
 
 /// Returns the path of a program, if it is installed.
 pub fn find_program(name: &str) -> Option<PathBuf> {

@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use meridian_shard::checkpoint_queue::CheckpointQueue;
-use meridian_shard::{ReplicationError, ShardKind, LogPoint, Publish, Replica, ReplicaSet, RequestId, Totals};
+use meridian_shard::{
+    LogPoint, Publish, Replica, ReplicaSet, ReplicationError, RequestId, ShardKind, Totals,
+};
 use meridian_storage::{Chain, Entry, Frame, FrameEffects};
 use meridian_types::{Hlc, LeaderEpoch, NodeId, Seq, ShardId};
 

@@ -5,16 +5,16 @@
 //! checker must not ask a core for anything that it should track independently.
 
 pub mod check;
+mod cluster;
 pub mod coverage;
 mod delivery;
 mod host;
 pub mod mutants;
 mod network;
 mod node;
-mod write_queue;
 mod retention;
 pub mod run;
 mod settler;
 mod swarm;
 pub mod trace;
-mod cluster;
+mod write_queue;

@@ -87,7 +87,9 @@ fn main() -> ExitCode {
             )
         }
         Command::Replay { seed, trace, mutant } => replay(seed, trace, parse_mutant(mutant.as_deref())),
-        Command::Mutants { seeds, from, jobs, only } => run_mutants(seeds, from, jobs, parse_mutant(only.as_deref())),
+        Command::Mutants { seeds, from, jobs, only } => {
+            run_mutants(seeds, from, jobs, parse_mutant(only.as_deref()))
+        }
     }
 }
 
@@ -180,7 +182,8 @@ fn run_mutants(seeds: u64, from: u64, jobs: usize, only: Option<Mutant>) -> Exit
     println!("| --- | --- | --- | --- | --- |");
     for mutant in Mutant::ALL.into_iter().filter(|mutant| only.is_none_or(|only| only == *mutant)) {
         let result = mutants::catch(mutant, from, seeds, jobs);
-        let (invariant, tried, other_violations) = (mutants::violated_invariant(mutant), result.seeds_tried, result.other_violations);
+        let (invariant, tried, other_violations) =
+            (mutants::violated_invariant(mutant), result.seeds_tried, result.other_violations);
         count += 1;
         match result.caught_by {
             Some((seed, violation)) => {

@@ -3,7 +3,7 @@
 
 use meridian_types::mutant::Mutant;
 
-use crate::check::{Violation, Invariant};
+use crate::check::{Invariant, Violation};
 use crate::run;
 
 /// The result of searching for a seed that catches a mutant.
@@ -35,7 +35,9 @@ pub fn violated_invariant(mutant: Mutant) -> Invariant {
         | Mutant::DoubtFollowsAtOnce => Invariant::PromisesHold,
         Mutant::NoTruncation => Invariant::SameBytes,
         Mutant::UncommittedLeaves => Invariant::OnlyCommittedVisible,
-        Mutant::ResumeTooFar | Mutant::PastForgotten | Mutant::PublishesTooEarly => Invariant::NoGapOrDuplicate,
+        Mutant::ResumeTooFar | Mutant::PastForgotten | Mutant::PublishesTooEarly => {
+            Invariant::NoGapOrDuplicate
+        }
         Mutant::StaleRead => Invariant::LinearizableReads,
         Mutant::TrimmedPastReader => Invariant::Retention,
         Mutant::RowsForgotten => Invariant::RowsMatchLog,
@@ -63,7 +65,9 @@ pub fn catch(mutant: Mutant, from: u64, seeds: u64, jobs: usize) -> MutantResult
     let mut other_violations = Vec::new();
     run::histories(from..from + seeds, jobs, Some(mutant), |outcome| {
         match outcome.violation {
-            Some(violation) if violation.invariant != violated_invariant(mutant) => other_violations.push(outcome.seed),
+            Some(violation) if violation.invariant != violated_invariant(mutant) => {
+                other_violations.push(outcome.seed)
+            }
             Some(violation)
                 if first.as_ref().is_none_or(|(seed, _)| outcome.seed < *seed)
                     // A seed that also fails without the mutant proves nothing.

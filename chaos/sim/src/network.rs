@@ -66,7 +66,14 @@ impl Network {
 
     /// Returns a message's arrival time: `earliest`, or later if needed to preserve order. With `reorder`, control
     /// messages may overtake each other, while replication uses its own ordered stream.
-    pub fn arrival_time(&mut self, from: NodeId, to: NodeId, earliest: u64, reorder: bool, is_replication: bool) -> u64 {
+    pub fn arrival_time(
+        &mut self,
+        from: NodeId,
+        to: NodeId,
+        earliest: u64,
+        reorder: bool,
+        is_replication: bool,
+    ) -> u64 {
         if reorder && !is_replication {
             return earliest;
         }

@@ -8,11 +8,13 @@ use meridian_metadata::driver::Heartbeat;
 use meridian_metadata::placement::Placement;
 use meridian_mirror::{ConnectionId, Connections, DurableMarks, Feed};
 use meridian_shard::checkpoint_queue::CheckpointQueue;
-use meridian_shard::{ShardKind, LogPoint, OpenPlan, ReadError, Reader, Recovery, Replica, Totals, frame_effects};
+use meridian_shard::{
+    LogPoint, OpenPlan, ReadError, Reader, Recovery, Replica, ShardKind, Totals, frame_effects,
+};
 use meridian_storage::index::{FrameEffects, Index, IndexError, MemoryKeyValue};
 use meridian_storage::{
-    Disk, DiskIdentity, DroppedRun, Entry, Frame, FrameKind, FrameLocation, Recovered, RecoveredShard, ReplayPoint,
-    SimDisk, Volume, VolumeConfig, VolumeError,
+    Disk, DiskIdentity, DroppedRun, Entry, Frame, FrameKind, FrameLocation, Recovered, RecoveredShard,
+    ReplayPoint, SimDisk, Volume, VolumeConfig, VolumeError,
 };
 use meridian_types::mutant::{self, Mutant};
 use meridian_types::{
@@ -24,8 +26,8 @@ use uuid::Uuid;
 use crate::check::Checkers;
 use crate::check::stored::StoredLog;
 use crate::host::{ShardHost, UnappliedFrame};
-use crate::write_queue::WriteQueue;
 use crate::settler::Settler;
+use crate::write_queue::WriteQueue;
 
 /// Number of idempotent producers that a shard caches. Small, so that lookups reach the index.
 const MAX_CACHED_PRODUCERS: usize = 3;
@@ -116,7 +118,8 @@ impl Node {
     pub fn new(id: NodeId, region: usize, seed: u64, (catalog, catalog_applied): (Catalog, usize)) -> Self {
         let disk = SimDisk::new(seed ^ (u64::from(id.0) << 40));
         let uuid = disk_uuid(id);
-        DiskIdentity::format_with(&disk, CLUSTER_UUID, id, uuid, [7; 16]).expect("an empty disk can be formatted");
+        DiskIdentity::format_with(&disk, CLUSTER_UUID, id, uuid, [7; 16])
+            .expect("an empty disk can be formatted");
         Self {
             id,
             region,
@@ -162,7 +165,8 @@ impl Node {
         let disk: Arc<dyn Disk> = Arc::new(self.disk.clone());
         // Damage in skipped files is only detected on read, and the simulation does not read everything, so a damaged
         // disk is replayed in full.
-        let replay_point = ReplayPoint::load(&index).map_err(|e| e.to_string())?.filter(|_| !self.bits_flipped);
+        let replay_point =
+            ReplayPoint::load(&index).map_err(|e| e.to_string())?.filter(|_| !self.bits_flipped);
         let (volume, recovered) = Volume::open_at(disk, config, replay_point.as_ref(), &applied)
             .map_err(|e: VolumeError| e.to_string())?;
         self.last_synced_round = volume.next_round() - 1;
@@ -222,8 +226,14 @@ impl Process {
     pub fn ensure_host(&mut self, local_node: NodeId, id: ShardId, local_origin: Origin) -> &mut ShardHost {
         let (boot, hidden) = (self.boot, self.has_hidden_data);
         self.hosts.entry(id).or_insert_with(|| {
-            let mut replica =
-                Replica::recover(id, local_node, boot, home_of(id, local_origin), Recovery::default(), MAX_CACHED_PRODUCERS);
+            let mut replica = Replica::recover(
+                id,
+                local_node,
+                boot,
+                home_of(id, local_origin),
+                Recovery::default(),
+                MAX_CACHED_PRODUCERS,
+            );
             if let Some(from) = OpenPlan::new(None, Seq::ZERO, hidden, false).doubt_from {
                 replica.set_doubt(from);
             }
@@ -243,9 +253,11 @@ impl Process {
         let promised = recovered.promises.get(&id).map_or(LeaderEpoch(0), |promise| promise.epoch);
         let mut host = self.host_from_index(local_node, id, local_origin, promised).map_err(|e| error(&e))?;
         let applied_seq = host.replica.marks().applied;
-        let recovered_shard = recovered.shards.get(&id).cloned().map(|recovered_shard| match mutant::is(Mutant::MarkForgotten) {
-            true => RecoveredShard { applied: Seq::ZERO, ..recovered_shard },
-            false => recovered_shard,
+        let recovered_shard = recovered.shards.get(&id).cloned().map(|recovered_shard| {
+            match mutant::is(Mutant::MarkForgotten) {
+                true => RecoveredShard { applied: Seq::ZERO, ..recovered_shard },
+                false => recovered_shard,
+            }
         });
         let recovered_shard = recovered_shard.as_ref();
         if let Some(recovered_shard) = recovered_shard {
@@ -255,8 +267,12 @@ impl Process {
             self.check_lanes(id).map_err(|e| error(&e))?;
         }
         let is_past = OpenPlan::is_past_incarnation(id, local_origin, promised);
-        let mut opening =
-            OpenPlan::new(recovered_shard, applied_seq, recovered.has_hidden_entries, is_past && !mutant::is(Mutant::PastIsReplayed));
+        let mut opening = OpenPlan::new(
+            recovered_shard,
+            applied_seq,
+            recovered.has_hidden_entries,
+            is_past && !mutant::is(Mutant::PastIsReplayed),
+        );
         host.is_past = is_past;
         (host.log, host.has_dropped) = self.applied_log(id, applied_seq, &opening, (stored, checkers))?;
         let mut replayed = 0;
@@ -268,11 +284,18 @@ impl Process {
                 self.index.apply(id, &before).map_err(|e| error(&e))?;
                 let dropped = DroppedRun::from_checkpoint(&frame).map_err(|e| error(&e))?;
                 self.index.skip(id, &dropped, location).map_err(|e| error(&e))?;
-                checkers.retention.check_checkpoint(&checkers.reference, &format!("node {local_node}"), id, &dropped)?;
+                checkers.retention.check_checkpoint(
+                    &checkers.reference,
+                    &format!("node {local_node}"),
+                    id,
+                    &dropped,
+                )?;
                 let mut log = std::mem::take(&mut host.log);
                 log.extend_from_slice(checkers.reference.between(id, dropped.first(), dropped.last()));
-                let reopened = self.host_from_index(local_node, id, local_origin, promised).map_err(|e| error(&e))?;
-                host = ShardHost { log, is_past, has_dropped: true, last_skipped: dropped.last(), ..reopened };
+                let reopened =
+                    self.host_from_index(local_node, id, local_origin, promised).map_err(|e| error(&e))?;
+                host =
+                    ShardHost { log, is_past, has_dropped: true, last_skipped: dropped.last(), ..reopened };
                 continue;
             }
             let effects = frame_effects(&frame, location);
@@ -303,7 +326,8 @@ impl Process {
 
     /// Checks that the lane index and the log index agree on each frame's location. Used when retention deletes events.
     fn check_lanes(&self, id: ShardId) -> Result<(), Box<dyn std::error::Error>> {
-        let locations: BTreeMap<Seq, FrameLocation> = self.index.locations(id, Seq(1), usize::MAX)?.into_iter().collect();
+        let locations: BTreeMap<Seq, FrameLocation> =
+            self.index.locations(id, Seq(1), usize::MAX)?.into_iter().collect();
         for (lane, state) in self.index.all_lanes()?.into_iter().filter(|(_, state)| state.shard == id) {
             for frame in self.index.read_lane(lane, state.start, usize::MAX)? {
                 if locations.get(&frame.seq) != Some(&frame.location) {
@@ -337,7 +361,14 @@ impl Process {
             }
         }
         let recovery = Recovery { applied, lanes, promised };
-        let replica = Replica::recover(id, local_node, self.boot, home_of(id, local_origin), recovery, MAX_CACHED_PRODUCERS);
+        let replica = Replica::recover(
+            id,
+            local_node,
+            self.boot,
+            home_of(id, local_origin),
+            recovery,
+            MAX_CACHED_PRODUCERS,
+        );
         let applied_hlc = applied.map_or(Hlc::ZERO, |mark| mark.hlc);
         Ok(ShardHost { totals, applied_hlc, ..new_host(id, local_origin, replica) })
     }

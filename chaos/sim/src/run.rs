@@ -8,10 +8,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use meridian_types::mutant::{self, Mutant};
 
-use crate::check::{Violation, Invariant};
+use crate::check::{Invariant, Violation};
+use crate::cluster::SimCluster;
 use crate::coverage::Coverage;
 use crate::delivery;
-use crate::cluster::SimCluster;
 
 /// Minimum number of client operations in a history.
 pub const MIN_OPERATIONS: u64 = 100;

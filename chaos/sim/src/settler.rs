@@ -1,8 +1,8 @@
 //! Settles the files of a process's volume in the same order as the production retention thread, but one step at a
 //! time.
 
-use meridian_storage::index::{Index, CompactionResult};
-use meridian_storage::compaction::{CompactionError, Compaction, CompactionStep};
+use meridian_storage::compaction::{Compaction, CompactionError, CompactionStep};
+use meridian_storage::index::{CompactionResult, Index};
 use meridian_storage::{Entry, FrameLocation, Volume};
 use meridian_types::ShardId;
 
@@ -44,8 +44,8 @@ impl Settler {
             }
             let Some(file) = self.pending_files.pop() else { return Ok(None) };
             if let Ok(Some(scanned)) = reader.scan(file) {
-                self.settling =
-                    Compaction::plan(&scanned, &volume.log_ends(), index, &reader)?.map(|settling| (file, settling));
+                self.settling = Compaction::plan(&scanned, &volume.log_ends(), index, &reader)?
+                    .map(|settling| (file, settling));
             }
         }
     }

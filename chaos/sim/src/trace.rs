@@ -15,7 +15,12 @@ pub struct Trace {
 impl Trace {
     /// Creates an empty trace, which stores its lines if `store_lines` is set.
     pub fn new(store_lines: bool) -> Self {
-        Self { hasher: Xxh3::new(), line: String::new(), stored_lines: store_lines.then(Vec::new), line_count: 0 }
+        Self {
+            hasher: Xxh3::new(),
+            line: String::new(),
+            stored_lines: store_lines.then(Vec::new),
+            line_count: 0,
+        }
     }
 
     /// Adds a line; `now` in microseconds.

@@ -76,7 +76,15 @@ impl WriteQueue {
 
     fn push(&mut self, shard: ShardId, entries: Vec<Entry>, completion: Completion) {
         let (skipped, locations) = (vec![false; entries.len()], vec![None; entries.len()]);
-        self.incoming.push_back(Submission { shard, entries, completion, next: 0, synced_count: 0, skipped, locations });
+        self.incoming.push_back(Submission {
+            shard,
+            entries,
+            completion,
+            next: 0,
+            synced_count: 0,
+            skipped,
+            locations,
+        });
     }
 
     /// Returns whether nothing is queued or being written.
@@ -99,8 +107,11 @@ impl WriteQueue {
         for mut submission in std::mem::take(&mut self.incoming) {
             for index in 0..submission.entries.len() {
                 if let Entry::Truncation { shard, from } = submission.entries[index] {
-                    self.skipped +=
-                        self.pending.iter_mut().map(|queued| queued.skip(shard, from, usize::MAX)).sum::<u64>();
+                    self.skipped += self
+                        .pending
+                        .iter_mut()
+                        .map(|queued| queued.skip(shard, from, usize::MAX))
+                        .sum::<u64>();
                     self.skipped += submission.skip(shard, from, index);
                 }
             }
@@ -150,7 +161,9 @@ impl WriteQueue {
                 Completion::Frames(_) => {
                     let located = finished.entries.iter().zip(finished.locations);
                     Completion::Frames(
-                        located.filter_map(|(entry, location)| Some((log_point(entry)?, location?))).collect(),
+                        located
+                            .filter_map(|(entry, location)| Some((log_point(entry)?, location?)))
+                            .collect(),
                     )
                 }
                 Completion::Repaired(proven, _) => Completion::Repaired(proven, finished.locations),

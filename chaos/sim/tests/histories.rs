@@ -41,7 +41,8 @@ fn invariants_hold_and_coverage_is_complete() {
         coverage.merge(&outcome.coverage);
         true
     });
-    let missing: Vec<&str> = EXPECTED_COVERAGE.iter().copied().filter(|label| coverage.count(label) == 0).collect();
+    let missing: Vec<&str> =
+        EXPECTED_COVERAGE.iter().copied().filter(|label| coverage.count(label) == 0).collect();
     assert!(!is_full_run || missing.is_empty(), "never met: {missing:?}");
 }
 

@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use meridian_batch::{Limits, decode};
-use meridian_chaos::{AckedEvent, LoadGenerator, ClusterSetup, ShardRow, TestCluster, numbered_events, print_line, wait_until};
+use meridian_chaos::{
+    AckedEvent, ClusterSetup, LoadGenerator, ShardRow, TestCluster, numbered_events, print_line, wait_until,
+};
 use meridian_sdk::types::Cursor;
 use meridian_sdk::v1::cluster_service_client::ClusterServiceClient;
 use meridian_sdk::v1::event_service_client::EventServiceClient;
@@ -82,7 +84,9 @@ impl Subscriber {
         self.total.send_replace(Some(events));
         let result = runtime.block_on(async { tokio::time::timeout(TIMEOUT, self.task).await });
         let progress = self.progress.borrow().clone();
-        result.unwrap_or_else(|_| panic!("timed out at {progress:?} of {events} events")).expect("the reader task succeeds")
+        result
+            .unwrap_or_else(|_| panic!("timed out at {progress:?} of {events} events"))
+            .expect("the reader task succeeds")
     }
 }
 
@@ -106,7 +110,8 @@ async fn read(
     let (mut lanes, mut progress) = (Lanes::new(), ReaderProgress::default());
     loop {
         let total = *target.borrow();
-        if total.is_some_and(|total| progress.events >= total && progress.caught_up == Some(progress.events)) {
+        if total.is_some_and(|total| progress.events >= total && progress.caught_up == Some(progress.events))
+        {
             return lanes;
         }
         let message = tokio::select! {
@@ -114,7 +119,9 @@ async fn read(
             _ = target.changed(), if total.is_none() => continue,
         };
         let message = message.unwrap_or_else(|status| panic!("{node} ended a subscription: {status:?}"));
-        match message.and_then(|message| message.response).unwrap_or_else(|| panic!("{node} closed the subscription"))
+        match message
+            .and_then(|message| message.response)
+            .unwrap_or_else(|| panic!("{node} closed the subscription"))
         {
             Response::Started(_) => {}
             Response::Batch(batch) => {
@@ -170,8 +177,11 @@ fn assert_nodes_agree(runtime: &Runtime, cluster: &TestCluster, lanes: &Lanes) {
         let listed = wait_until(&format!("{node} lists everything"), TIMEOUT, || {
             // A follower applies events shortly after its leader acknowledges them.
             let listed = list_lanes(runtime, &channel).map_err(|status| format!("{status:?}"))?;
-            let ends: BTreeMap<u32, u64> =
-                listed.lanes.iter().map(|extent| (extent.lane.expect("a lane").partition, extent.end)).collect();
+            let ends: BTreeMap<u32, u64> = listed
+                .lanes
+                .iter()
+                .map(|extent| (extent.lane.expect("a lane").partition, extent.end))
+                .collect();
             let all = lanes.iter().all(|(partition, lane)| ends.get(partition) == Some(&(lane.len() as u64)));
             if all && ends.len() == lanes.len() { Ok(listed) } else { Err(format!("{ends:?}")) }
         });
@@ -187,7 +197,11 @@ fn assert_nodes_agree(runtime: &Runtime, cluster: &TestCluster, lanes: &Lanes) {
             })
             .collect();
         for (extent, digest) in listed.lanes.iter().zip(&digests) {
-            assert_eq!((digest.events, digest.damaged_at), (extent.end - extent.start, None), "{node}: {extent:?}");
+            assert_eq!(
+                (digest.events, digest.damaged_at),
+                (extent.end - extent.start, None),
+                "{node}: {extent:?}"
+            );
         }
         match &first {
             None => first = Some((listed, digests)),
@@ -215,7 +229,12 @@ fn assert_latest_on_all_nodes(runtime: &Runtime, cluster: &TestCluster, lanes: &
 }
 
 /// Waits for a new acknowledgement and for the reader to advance. Returns how long that took.
-fn wait_for_progress(runtime: &Runtime, description: &str, load: &mut LoadGenerator, subscriber: &Subscriber) -> Duration {
+fn wait_for_progress(
+    runtime: &Runtime,
+    description: &str,
+    load: &mut LoadGenerator,
+    subscriber: &Subscriber,
+) -> Duration {
     let started = Instant::now();
     let before = subscriber.progress().events;
     let _ = load.wait_for_ack(runtime);
@@ -250,7 +269,12 @@ fn every_node_serves_all_lanes_during_moves_and_kills() {
         let used = replicas(&cluster, "us-5");
         if used.is_empty() { Ok(()) } else { Err(format!("{used:?}")) }
     });
-    let _ = wait_for_progress(&runtime, "the subscription goes on as us-5 holds nothing", &mut load, &drained_reader);
+    let _ = wait_for_progress(
+        &runtime,
+        "the subscription goes on as us-5 holds nothing",
+        &mut load,
+        &drained_reader,
+    );
     // Open another subscription on the empty node, and some on other nodes. None may be interrupted.
     let others: Vec<(String, Subscriber)> = ["us-1", "us-3", "us-4", "us-5"]
         .map(|node| (node.to_owned(), Subscriber::start(&runtime, &cluster, node)))
@@ -258,7 +282,8 @@ fn every_node_serves_all_lanes_during_moves_and_kills() {
 
     // Kill a node that leads some of the shards that are read through other nodes.
     cluster.kill9("us-2");
-    let kill_delay = wait_for_progress(&runtime, "the subscription goes on without us-2", &mut load, &drained_reader);
+    let kill_delay =
+        wait_for_progress(&runtime, "the subscription goes on without us-2", &mut load, &drained_reader);
     cluster.start_node("us-2");
     let rows = cluster.settled_shards("us");
     let _ = wait_for_progress(&runtime, "the subscription goes on with us-2", &mut load, &drained_reader);
@@ -273,11 +298,17 @@ fn every_node_serves_all_lanes_during_moves_and_kills() {
     let (shard, from_text, to_text) = (row.name(), from.to_string(), to.to_string());
     let _ = cluster.cli(&["shard", "move", "--shard", &shard, "--from", &from_text, "--to", &to_text]).ok();
     wait_until("the replica is moved", TIMEOUT, || {
-        let row = cluster.shards("us").into_iter().find(|row| row.name() == shard).expect("the shard is listed");
+        let row =
+            cluster.shards("us").into_iter().find(|row| row.name() == shard).expect("the shard is listed");
         let done = row.members.contains(&to) && !row.involves(from) && !row.changing;
         if done { Ok(()) } else { Err(format!("{row:?}")) }
     });
-    let move_delay = wait_for_progress(&runtime, "the subscription goes on as a leader has moved", &mut load, &drained_reader);
+    let move_delay = wait_for_progress(
+        &runtime,
+        "the subscription goes on as a leader has moved",
+        &mut load,
+        &drained_reader,
+    );
 
     let acked = load.finish(&runtime);
     let (lanes, events) = (lanes_of(&acked), acked.len() as u64);
@@ -323,8 +354,11 @@ fn reader_waits_for_unavailable_lane() {
     // Kill the only replica of some lanes.
     let rows = cluster.settled_shards("us");
     let queried_node = "us-1";
-    let holder =
-        rows.iter().map(|row| row.members[0]).find(|id| *id != cluster.id_of(queried_node)).expect("another node holds a shard");
+    let holder = rows
+        .iter()
+        .map(|row| row.members[0])
+        .find(|id| *id != cluster.id_of(queried_node))
+        .expect("another node holds a shard");
     let victim = cluster.name_of(holder);
     cluster.kill9(&victim);
     let subscriber = Subscriber::start(&runtime, &cluster, queried_node);
@@ -370,7 +404,12 @@ async fn count_until_caught_up(channel: Channel) -> u64 {
     let mut responses = response.expect("the node is ready").into_inner();
     let mut events = 0;
     loop {
-        match responses.message().await.expect("the subscription stays open").and_then(|message| message.response) {
+        match responses
+            .message()
+            .await
+            .expect("the subscription stays open")
+            .and_then(|message| message.response)
+        {
             Some(Response::Batch(batch)) => events += u64::from(batch.events),
             Some(Response::Mark(mark)) if mark.caught_up => return events,
             Some(_) => {}

@@ -173,7 +173,10 @@ impl BatchCall {
 
 /// Sends batches without reading responses until the node closes the call. On timeout, returns the number sent as an
 /// error.
-async fn publish_without_reading(BatchCall { requests, responses }: BatchCall, deadline: Instant) -> Result<(), u64> {
+async fn publish_without_reading(
+    BatchCall { requests, responses }: BatchCall,
+    deadline: Instant,
+) -> Result<(), u64> {
     let mut builder = BatchBuilder::new(Codec::None);
     builder.push(&meridian_batch::Event::default()).expect("an event");
     let batch = builder.build().expect("a batch");
@@ -341,8 +344,9 @@ async fn run_abusive_clients(endpoint: String) -> FloodResult {
         .collect();
     let partial_sender = tokio::spawn(send_partial_messages(endpoint.clone(), deadline));
     let numbers = Arc::new(AtomicU64::new(0));
-    let floods: Vec<JoinHandle<FloodResult>> =
-        (0..FLOOD_CONNECTIONS).map(|_| tokio::spawn(flood(endpoint.clone(), numbers.clone(), deadline))).collect();
+    let floods: Vec<JoinHandle<FloodResult>> = (0..FLOOD_CONNECTIONS)
+        .map(|_| tokio::spawn(flood(endpoint.clone(), numbers.clone(), deadline)))
+        .collect();
     let mut total = FloodResult::default();
     for flood in floods {
         let partial = flood.await.expect("a flooder");
@@ -377,7 +381,9 @@ async fn run_abusive_clients(endpoint: String) -> FloodResult {
                 }
             }
         };
-        let bytes = tokio::time::timeout(Duration::from_secs(20), read).await.expect("the stalled reader was disconnected");
+        let bytes = tokio::time::timeout(Duration::from_secs(20), read)
+            .await
+            .expect("the stalled reader was disconnected");
         assert!(bytes < 32 * MIB, "{bytes}");
     }
     total

@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use meridian_chaos::{VerifyReport, ClusterSetup, TestCluster, get, wait_until};
+use meridian_chaos::{ClusterSetup, TestCluster, VerifyReport, get, wait_until};
 use meridian_sdk::{Client, ClientOptions, LaneExtent};
 use meridian_types::Lane;
 use tokio::runtime::Runtime;
@@ -62,7 +62,10 @@ fn assert_damage_reported(report: &VerifyReport) {
     assert!(matches!(damaged.status.as_str(), "damaged" | "differs"), "{report:#?}");
     let offset = damaged.damaged_at.or(damaged.differs_at).expect("the report includes the offset");
     // A frame holds a few dozen events at most, and the report gives the damaged frame's first offset.
-    assert!(offset <= DAMAGED_EVENT && DAMAGED_EVENT < offset + 50, "offset {offset} is named, {DAMAGED_EVENT} was hit: {report:#?}");
+    assert!(
+        offset <= DAMAGED_EVENT && DAMAGED_EVENT < offset + 50,
+        "offset {offset} is named, {DAMAGED_EVENT} was hit: {report:#?}"
+    );
     let (us, ap) = (report.lane_in(0, "us", "us"), report.lane_in(0, "us", "ap"));
     assert!(us.status == "ok" && ap.status == "ok" && us.digest == ap.digest, "{report:#?}");
     for lane in report.lanes.iter().filter(|lane| lane.partition != 0 || lane.origin != "us") {
@@ -91,7 +94,8 @@ fn wait_repaired(cluster: &TestCluster, node: &str) -> u64 {
 
 /// Returns the end offset and digest of each lane on a node's own disk.
 fn digests(runtime: &Runtime, cluster: &TestCluster, node: &str) -> BTreeMap<Lane, (u64, [u8; 32])> {
-    digests_or_damage(runtime, cluster, node).unwrap_or_else(|offset| panic!("{node} is damaged at offset {offset}"))
+    digests_or_damage(runtime, cluster, node)
+        .unwrap_or_else(|offset| panic!("{node} is damaged at offset {offset}"))
 }
 
 /// Like `digests`, but returns the first damaged offset as an error.
@@ -149,7 +153,10 @@ fn verify_locates_damage_and_another_region_repairs_it() {
     let output = cluster.cli(&["verify", STREAM]);
     assert_eq!(output.code, Some(1));
     let output = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert!(output.contains("region eu") && output.contains("offset"), "it is said for people too:\n{output}");
+    assert!(
+        output.contains("region eu") && output.contains("offset"),
+        "it is said for people too:\n{output}"
+    );
     assert_eq!(wait_repaired(&cluster, "eu"), 2);
 
     // The repair survives a graceful restart and a kill.
@@ -205,7 +212,8 @@ fn follower_damaged_while_down_is_repaired_locally() {
     assert_eq!(wait_repaired(&cluster, &victim), 1);
     assert_eq!(digests(&runtime, &cluster, &victim), intact);
     let log = std::fs::read_to_string(cluster.node_dir(&victim).join("log")).expect("a log");
-    let line = log.lines().find(|line| line.contains("repaired damaged frames")).expect("the repair is logged");
+    let line =
+        log.lines().find(|line| line.contains("repaired damaged frames")).expect("the repair is logged");
     assert!(line.contains("region=us"), "its own region is nearest: {line}");
 }
 
@@ -217,7 +225,8 @@ fn former_replica_supplies_frames_for_repair() {
     publish(&cluster, 0);
     let nodes = cluster.nodes_of("us");
     let intact = wait_until("both nodes hold it", TIMEOUT, || {
-        let (first, second) = (digests(&runtime, &cluster, &nodes[0]), digests(&runtime, &cluster, &nodes[1]));
+        let (first, second) =
+            (digests(&runtime, &cluster, &nodes[0]), digests(&runtime, &cluster, &nodes[1]));
         if first == second { Ok(first) } else { Err(format!("{first:?}, {second:?}")) }
     });
     cluster.set_replication("us", 1);

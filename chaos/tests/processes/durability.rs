@@ -39,7 +39,8 @@ impl UsClient {
     /// Publishes an event. Returns its acknowledgement and the number of regions still missing.
     fn publish(&self, publisher: &Publisher) -> (Ack, u32) {
         self.runtime.block_on(async {
-            let mut delivery = publisher.send(Event::new("paid")).await.expect("the publisher accepts the event");
+            let mut delivery =
+                publisher.send(Event::new("paid")).await.expect("the publisher accepts the event");
             let ack = (&mut delivery).await.expect("the event is stored locally");
             (ack, delivery.missing_regions())
         })
@@ -66,7 +67,8 @@ fn events_become_durable_remotely_after_link_heals() {
     let us = UsClient::connect(&cluster);
     let (long_wait, short_wait) = (us.publisher(STREAM, 2, MAX_WAIT), us.publisher(STREAM, 2, SHORT_WAIT));
     // These publishers request fewer regions than their stream requires.
-    let (strict_long_wait, strict_short_wait) = (us.publisher(TWO_REGION_STREAM, 1, MAX_WAIT), us.publisher(TWO_REGION_STREAM, 1, SHORT_WAIT));
+    let (strict_long_wait, strict_short_wait) =
+        (us.publisher(TWO_REGION_STREAM, 1, MAX_WAIT), us.publisher(TWO_REGION_STREAM, 1, SHORT_WAIT));
     for publisher in [&long_wait, &strict_long_wait] {
         let (ack, missing) = us.publish(publisher);
         assert_eq!((ack.regions.to_vec(), missing), (vec!["us".to_owned(), "eu".to_owned()], 0));

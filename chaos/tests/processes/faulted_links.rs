@@ -85,7 +85,8 @@ fn copy_dir(from: &Path, to: &Path) {
 #[test]
 fn rolled_back_origin_faults_link_and_mirrors_stop_appending() {
     // An election during the snapshot would append an `EpochStart` frame to every shard, and restoring the snapshot would fault them all.
-    let mut cluster = TestCluster::start(ClusterSetup { settings: Some(tolerate_long_pauses), ..ClusterSetup::default() });
+    let mut cluster =
+        TestCluster::start(ClusterSetup { settings: Some(tolerate_long_pauses), ..ClusterSetup::default() });
     let (affected, unaffected) = two_streams(&cluster);
     for stream in [&affected, &unaffected] {
         cluster.publish("us", stream, &lines("before", 50), &[]);
@@ -100,7 +101,8 @@ fn rolled_back_origin_faults_link_and_mirrors_stop_appending() {
     // Use many small batches, so that the mirrors are ahead of the origin by more than its next epoch's first frame.
     cluster.publish("us", &affected, &lines("A", 500), &["--batch-bytes", "512"]);
     assert_eq!(cluster.wait_converged(&affected, TIMEOUT).events, 550);
-    let before: Vec<_> = ["eu", "ap"].iter().map(|region| mirror_state(&cluster, &affected, region)).collect();
+    let before: Vec<_> =
+        ["eu", "ap"].iter().map(|region| mirror_state(&cluster, &affected, region)).collect();
 
     cluster.kill9("us");
     std::fs::rename(&dir, cluster.path("us-new")).expect("the directory can be renamed");

@@ -13,7 +13,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use meridian_chaos::{RunningCommand, Seed, ClusterSetup, TestCluster, print_line, wait_until};
+use meridian_chaos::{ClusterSetup, RunningCommand, Seed, TestCluster, print_line, wait_until};
 use meridian_sdk::{Client, ClientOptions};
 use rand::RngExt as _;
 
@@ -36,7 +36,10 @@ fn stored_count(runtime: &tokio::runtime::Runtime, client: &Client, region: &str
 fn every_region_returns_all_flights_after_kills() {
     let Some(airports) = load_airports("flights") else { return };
     let mut rng = Seed::for_test("flights").rng();
-    let mut cluster = TestCluster::start(ClusterSetup { wan: "us-eu=80ms,us-ap=150ms,eu-ap=120ms", ..ClusterSetup::default() });
+    let mut cluster = TestCluster::start(ClusterSetup {
+        wan: "us-eu=80ms,us-ap=150ms,eu-ap=120ms",
+        ..ClusterSetup::default()
+    });
     cluster.create_stream(STREAM, PARTITIONS);
 
     let started = Instant::now();
@@ -59,7 +62,10 @@ fn every_region_returns_all_flights_after_kills() {
     }
     let published = started.elapsed();
     let report = cluster.wait_converged(STREAM, CONVERGE_TIMEOUT);
-    print_line(&format!("flights: published after {published:.1?}, all copies agree after {:.1?}", started.elapsed()));
+    print_line(&format!(
+        "flights: published after {published:.1?}, all copies agree after {:.1?}",
+        started.elapsed()
+    ));
     assert_eq!((report.events, report.lanes.len()), (EVENTS, 12), "{report:#?}");
     for lane in &report.lanes {
         assert!(lane.agree && lane.copies.len() == 3, "{lane:?}");
@@ -67,7 +73,10 @@ fn every_region_returns_all_flights_after_kills() {
 
     let first = read_back(&cluster, "us", STREAM, &airports);
     for region in ["eu", "ap"] {
-        assert!(read_back(&cluster, region, STREAM, &airports) == first, "{region} gives other lanes than us");
+        assert!(
+            read_back(&cluster, region, STREAM, &airports) == first,
+            "{region} gives other lanes than us"
+        );
     }
 }
 

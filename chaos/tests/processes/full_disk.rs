@@ -245,7 +245,7 @@ impl Fixture {
 
 #[test]
 fn full_disk_rejects_publishes_until_space_is_freed() {
-    let test = "a_full_disk_refuses_publishes_until_there_is_room";
+    let test = "full_disk_rejects_publishes_until_space_is_freed";
     let Some(mut fixture) = Fixture::start(test, 900, "refuse", &["us"]) else { return };
     fixture.create(STREAM, &[]);
     // Publish more than the space that must be free before the node accepts publishes again.
@@ -271,7 +271,7 @@ fn full_disk_rejects_publishes_until_space_is_freed() {
 #[test]
 fn drop_oldest_keeps_publishing_on_full_disk() {
     const ARCHIVE: &str = "archive";
-    let test = "where_the_oldest_events_may_go_publishing_goes_on";
+    let test = "drop_oldest_keeps_publishing_on_full_disk";
     let Some(mut fixture) = Fixture::start(test, 800, "drop-oldest", &["us", "eu"]) else { return };
     fixture.create(STREAM, &["--retention", "30d"]);
     fixture.create(ARCHIVE, &[]);
@@ -303,9 +303,6 @@ fn drop_oldest_keeps_publishing_on_full_disk() {
     let first = fixture.check_stored(STREAM);
     assert!(fixture.metric(DROPPED_EARLY_METRIC) >= first && first > 1, "they are counted");
     let (first_offset, missing) = fixture.first_event_and_gap(STREAM);
-    assert!(
-        first_offset >= first && missing == first_offset,
-        "he is told of {missing} of {first_offset}"
-    );
+    assert!(first_offset >= first && missing == first_offset, "he is told of {missing} of {first_offset}");
     assert_eq!(fixture.check_stored(ARCHIVE), 1, "what is kept for ever stays");
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use meridian_chaos::{EventRow, ClusterSetup, TestCluster, get, wait_until};
+use meridian_chaos::{ClusterSetup, EventRow, TestCluster, get, wait_until};
 use meridian_sdk::v1::StreamSettings;
 use meridian_sdk::{Client, ClientOptions};
 use serde_json::Value;
@@ -69,8 +69,10 @@ fn lower_retention(cluster: &TestCluster, streams: &[&str]) {
         let admin = Client::connect(cluster.endpoints("us"), options).expect("endpoints").admin();
         for stream in streams {
             let current = admin.get_stream(stream).await.expect("the stream exists");
-            let settings =
-                StreamSettings { retention_bytes: Some(RETENTION_BYTES), ..current.settings.expect("the stream has settings") };
+            let settings = StreamSettings {
+                retention_bytes: Some(RETENTION_BYTES),
+                ..current.settings.expect("the stream has settings")
+            };
             admin.update_stream(stream, settings, current.version).await.expect("a change");
         }
     });
@@ -97,7 +99,8 @@ fn read(cluster: &TestCluster, region: &str, stream: &str) -> (BTreeMap<u64, Str
             let offset = |name: &str| row[name].as_u64().unwrap_or_else(|| panic!("{name} in {line}"));
             gaps.push(offset("first")..offset("next"));
         } else {
-            let row: EventRow = serde_json::from_value(row).unwrap_or_else(|error| panic!("{error} in {line}"));
+            let row: EventRow =
+                serde_json::from_value(row).unwrap_or_else(|error| panic!("{error} in {line}"));
             assert!(events.insert(row.offset, row.value).is_none(), "twice: {line}");
         }
     }
@@ -129,8 +132,11 @@ fn listed_gap(cluster: &TestCluster) -> Range<u64> {
 
 #[test]
 fn returning_region_fetches_retained_events_and_lists_gaps() {
-    let mut cluster = TestCluster::start(ClusterSetup { settings: Some(fast_retention), ..ClusterSetup::default() });
-    for (stream, archives) in [(ARCHIVED_STREAM, &["eu=all", "ap=all"][..]), (EXPIRED_STREAM, &["eu=all"][..])] {
+    let mut cluster =
+        TestCluster::start(ClusterSetup { settings: Some(fast_retention), ..ClusterSetup::default() });
+    for (stream, archives) in
+        [(ARCHIVED_STREAM, &["eu=all", "ap=all"][..]), (EXPIRED_STREAM, &["eu=all"][..])]
+    {
         let mut create = vec!["stream", "create", stream, "--partitions", "1", "--retention-bytes", "1GiB"];
         for archive in archives {
             create.extend(["--region-retention-bytes", *archive]);
@@ -161,11 +167,19 @@ fn returning_region_fetches_retained_events_and_lists_gaps() {
     }
 
     cluster.start_node("eu");
-    assert_eq!(read_all(&cluster, "eu", ARCHIVED_STREAM), (events(ARCHIVED_STREAM, 0..TOTAL_EVENTS), vec![]), "ap has them");
+    assert_eq!(
+        read_all(&cluster, "eu", ARCHIVED_STREAM),
+        (events(ARCHIVED_STREAM, 0..TOTAL_EVENTS), vec![]),
+        "ap has them"
+    );
     let (received, reported_gaps) = read_all(&cluster, "eu", EXPIRED_STREAM);
     let [gap] = &reported_gaps[..] else { panic!("one gap is expected: {reported_gaps:?}") };
     assert!(gap.start == EVENTS_BEFORE && gap.end >= EVENTS_BEFORE + EVENTS_DURING, "{gap:?}");
-    assert_eq!(received, events(EXPIRED_STREAM, (0..gap.start).chain(gap.end..TOTAL_EVENTS)), "all but {gap:?}");
+    assert_eq!(
+        received,
+        events(EXPIRED_STREAM, (0..gap.start).chain(gap.end..TOTAL_EVENTS)),
+        "all but {gap:?}"
+    );
     assert_eq!(listed_gap(&cluster), *gap);
     let (_, metrics) = get(cluster.admin_url("eu"), "/metrics").expect("metrics");
     let expected_line = format!("meridian_gap_events{{region=\"eu\"}} {}", gap.end - gap.start);
@@ -183,7 +197,8 @@ fn returning_region_fetches_retained_events_and_lists_gaps() {
 
 #[test]
 fn gap_closes_when_region_with_events_returns() {
-    let mut cluster = TestCluster::start(ClusterSetup { settings: Some(fast_retention), ..ClusterSetup::default() });
+    let mut cluster =
+        TestCluster::start(ClusterSetup { settings: Some(fast_retention), ..ClusterSetup::default() });
     let create = ["stream", "create", ARCHIVED_STREAM, "--partitions", "1", "--retention-bytes", "1GiB"];
     let archives = ["--region-retention-bytes", "eu=all", "--region-retention-bytes", "ap=all"];
     let _ = cluster.cli(&[&create[..], &archives].concat()).ok();
@@ -195,7 +210,11 @@ fn gap_closes_when_region_with_events_returns() {
     assert_eq!(read_all(&cluster, "ap", ARCHIVED_STREAM), (events(ARCHIVED_STREAM, 0..TOTAL_EVENTS), vec![]));
     lower_retention(&cluster, &[ARCHIVED_STREAM]);
     wait_until("us has dropped the beginning", TIMEOUT, || {
-        if has_marker(cluster.node_dir("us"), ARCHIVED_STREAM) { Err("it is there".to_owned()) } else { Ok(()) }
+        if has_marker(cluster.node_dir("us"), ARCHIVED_STREAM) {
+            Err("it is there".to_owned())
+        } else {
+            Ok(())
+        }
     });
     cluster.kill9("ap");
     cluster.kill9("us");
@@ -203,8 +222,9 @@ fn gap_closes_when_region_with_events_returns() {
     cluster.start_node("eu");
     cluster.wait_ready("us");
 
-    let listed =
-        |cluster: &TestCluster| -> Vec<Value> { cluster.cli(&["gap", "list", "--json", "--region", "eu"]).ok().json() };
+    let listed = |cluster: &TestCluster| -> Vec<Value> {
+        cluster.cli(&["gap", "list", "--json", "--region", "eu"]).ok().json()
+    };
     let (_, reported_gaps) = read_all(&cluster, "eu", ARCHIVED_STREAM);
     assert_eq!(reported_gaps.first().map(|gap| gap.start), Some(EVENTS_BEFORE), "nobody in reach has them");
     assert_eq!(listed(&cluster)[0]["unasked"], serde_json::json!(["ap"]));

@@ -41,7 +41,11 @@ impl CallbackLog {
         let mut entries = self.0.lock().expect("the lock is not poisoned");
         let partitions = partitions.iter().map(|partition| partition.0);
         match entries.last_mut() {
-            Some((last_member, last_kind, last_partitions)) if (*last_member, *last_kind) == (member, kind) => last_partitions.extend(partitions),
+            Some((last_member, last_kind, last_partitions))
+                if (*last_member, *last_kind) == (member, kind) =>
+            {
+                last_partitions.extend(partitions)
+            }
             _ => entries.push((member, kind, partitions.collect())),
         }
     }
@@ -55,7 +59,9 @@ impl CallbackLog {
         let assigned = async {
             loop {
                 match self.entries().pop() {
-                    Some((last_member, "gets", partitions)) if last_member == member && partitions.len() == count => {
+                    Some((last_member, "gets", partitions))
+                        if last_member == member && partitions.len() == count =>
+                    {
                         return partitions;
                     }
                     _ => sleep(POLL_INTERVAL).await,
@@ -143,7 +149,10 @@ async fn pause_share_and_stop(client: Client) {
     for _ in 0..EVENTS_PER_STEP {
         assert!(handle(&mut first, &handled).await);
     }
-    assert_eq!(*handled.lock().expect("the lock is not poisoned"), expected_numbers(0..PARTITIONS, 0..2 * EVENTS_PER_STEP));
+    assert_eq!(
+        *handled.lock().expect("the lock is not poisoned"),
+        expected_numbers(0..PARTITIONS, 0..2 * EVENTS_PER_STEP)
+    );
 
     // A second member gets half of the partitions, and the rest when the first stops.
     let second = join("the second").await;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use meridian_chaos::{AckedEvent, LoadGenerator, ClusterSetup, TestCluster, wait_until};
+use meridian_chaos::{AckedEvent, ClusterSetup, LoadGenerator, TestCluster, wait_until};
 use meridian_sdk::{Client, ClientOptions, Event, GroupOptions, GroupScope, StartFrom, WorkerOptions};
 use meridian_types::{Partition, ShardNo, StreamId, TenantId, shard_of, shard_of_group};
 use tokio::runtime::Runtime;
@@ -26,7 +26,13 @@ fn options() -> GroupOptions {
 }
 
 /// Starts publishing events with unique values in a region.
-fn start_load(runtime: &Runtime, cluster: &TestCluster, region: &str, label: &str, count: usize) -> LoadGenerator {
+fn start_load(
+    runtime: &Runtime,
+    cluster: &TestCluster,
+    region: &str,
+    label: &str,
+    count: usize,
+) -> LoadGenerator {
     let label = format!("{label} of {region}");
     let events = (0..count).map(move |number| {
         let value = format!("{label}, {number}");
@@ -53,7 +59,9 @@ fn group_on_shard_of_partition_0(cluster: &TestCluster) -> String {
     let stream = StreamId(row["id"].as_u64().expect("a stream has an id"));
     let target_shard: ShardNo = shard_of(stream, Partition(0), shards);
     let mut names = (0..).map(|number| format!("billing-{number}"));
-    names.find(|name| shard_of_group(TenantId::DEFAULT, name, shards) == target_shard).expect("some name maps to the shard")
+    names
+        .find(|name| shard_of_group(TenantId::DEFAULT, name, shards) == target_shard)
+        .expect("some name maps to the shard")
 }
 
 /// Returns the end offset of partition 0 of origin us, as stored in `region`.
@@ -67,8 +75,9 @@ fn global_group_fails_over_and_old_region_becomes_standby() {
     let mut cluster = TestCluster::start(ClusterSetup::default());
     cluster.create_stream(STREAM, PARTITIONS);
     let name = group_on_shard_of_partition_0(&cluster);
-    let [us, eu] = ["us", "eu"]
-        .map(|region| GroupClient::connect(&runtime, cluster.endpoints(region), region, (STREAM, name.as_str())));
+    let [us, eu] = ["us", "eu"].map(|region| {
+        GroupClient::connect(&runtime, cluster.endpoints(region), region, (STREAM, name.as_str()))
+    });
     let (handled, lost) = (HandledLog::default(), Arc::new(AtomicUsize::new(0)));
     let global = || {
         let lost = Arc::clone(&lost);
@@ -95,7 +104,11 @@ fn global_group_fails_over_and_old_region_becomes_standby() {
         regions.iter().map(|region| start_load(&runtime, &cluster, region, "later", usize::MAX)).collect();
     wait_until("eu has what was committed", TIMEOUT, || {
         let current_end = end_offset_in(&cluster, "eu");
-        if current_end > end { Ok(()) } else { Err(format!("partition 0 ends at {current_end} in eu, and {end} was before")) }
+        if current_end > end {
+            Ok(())
+        } else {
+            Err(format!("partition 0 ends at {current_end} in eu, and {end} was before"))
+        }
     });
 
     let before = handled.events().len();
@@ -106,7 +119,9 @@ fn global_group_fails_over_and_old_region_becomes_standby() {
         if lost >= PARTITIONS as usize { Ok(()) } else { Err(format!("{lost} partitions are lost")) }
     });
     let count_handled_by = |region: &str| handled.events().iter().filter(|row| row.handler == region).count();
-    wait_until("eu goes on", TIMEOUT, || if count_handled_by("eu") > 0 { Ok(()) } else { Err("nothing is handled".to_owned()) });
+    wait_until("eu goes on", TIMEOUT, || {
+        if count_handled_by("eu") > 0 { Ok(()) } else { Err("nothing is handled".to_owned()) }
+    });
 
     let by_us = count_handled_by("us");
     cluster.start_node("us");
@@ -155,11 +170,13 @@ fn members_keep_partitions_when_coordinator_dies() {
 #[test]
 fn groups_follow_added_partitions_and_recreated_stream() {
     let runtime = runtime();
-    let cluster = TestCluster::start(ClusterSetup { regions: &["us", "eu"], wan: "us-eu=10ms", settings: None });
+    let cluster =
+        TestCluster::start(ClusterSetup { regions: &["us", "eu"], wan: "us-eu=10ms", settings: None });
     cluster.create_stream(STREAM, 2);
     let (mut groups, mut members, mut handled) = (Vec::new(), Vec::new(), Vec::new());
     for region in ["us", "eu"] {
-        let new_client = |name| GroupClient::connect(&runtime, cluster.endpoints(region), region, (STREAM, name));
+        let new_client =
+            |name| GroupClient::connect(&runtime, cluster.endpoints(region), region, (STREAM, name));
         let (group, queue) = (new_client("search"), new_client("mails"));
         let (by_group, by_queue) = (HandledLog::default(), HandledLog::default());
         members.extend([group.join(options(), &by_group), group.join(options(), &by_group)]);
@@ -195,10 +212,14 @@ fn every_node_lists_group_changes_immediately() {
         for endpoint in cluster.endpoints("us") {
             let admin =
                 Client::connect(vec![endpoint], ClientOptions::default()).expect("an endpoint").admin();
-            let group_count = async || admin.list_groups(Some(STREAM)).await.expect("the groups can be listed").len();
+            let group_count =
+                async || admin.list_groups(Some(STREAM)).await.expect("the groups can be listed").len();
             // The names spread the groups over the shards, and so over their leaders.
             for name in (0..10).map(|number| format!("billing-{number}")) {
-                admin.create_group(STREAM, &name, StartFrom::Start, None).await.expect("the group is created");
+                admin
+                    .create_group(STREAM, &name, StartFrom::Start, None)
+                    .await
+                    .expect("the group is created");
                 assert_eq!(group_count().await, 1, "{name} was created");
                 admin.delete_group(STREAM, &name).await.expect("the group is deleted");
                 assert_eq!(group_count().await, 0, "{name} was deleted");

@@ -6,7 +6,7 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use meridian_chaos::{RunningCommand, ClusterSetup, TestCluster, get, meridian, wait_until};
+use meridian_chaos::{ClusterSetup, RunningCommand, TestCluster, get, meridian, wait_until};
 
 const STREAM: &str = "kept";
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -62,7 +62,10 @@ fn rejects_wrong_settings_or_directory_without_writing() {
     let wrong_dir_config = cluster.write_config_variant("us", "others.toml", |table| {
         table["node"]["data"] = "../eu-1".into();
     });
-    assert_contains_all(&cluster.expect_startup_failure(&wrong_dir_config), &["belongs to node 2, not to node 1"]);
+    assert_contains_all(
+        &cluster.expect_startup_failure(&wrong_dir_config),
+        &["belongs to node 2, not to node 1"],
+    );
 
     let unknown_key_config = cluster.write_config_variant("us", "unknown.toml", |table| {
         table["node"].as_table_mut().expect("a section").insert("colour".to_owned(), "red".into());
@@ -71,7 +74,10 @@ fn rejects_wrong_settings_or_directory_without_writing() {
 
     let port = cluster.endpoint("us").rsplit(':').next().and_then(|port| port.parse().ok()).expect("a port");
     let listener = TcpListener::bind(("127.0.0.1", port)).expect("the node is down");
-    assert_contains_all(&cluster.expect_startup_failure(&cluster.config_path("us")), &["client listener", &port.to_string(), "in use"]);
+    assert_contains_all(
+        &cluster.expect_startup_failure(&cluster.config_path("us")),
+        &["client listener", &port.to_string(), "in use"],
+    );
     drop(listener);
 
     let meta = cluster.node_dir("us").join("volume/volume.meta");
@@ -83,7 +89,10 @@ fn rejects_wrong_settings_or_directory_without_writing() {
         block[BLOCK_BYTES - 4..].copy_from_slice(&crc.to_le_bytes());
     }
     std::fs::write(&meta, &newer).expect("volume.meta is writable");
-    assert_contains_all(&cluster.expect_startup_failure(&cluster.config_path("us")), &["on-disk format 2", "upgrade"]);
+    assert_contains_all(
+        &cluster.expect_startup_failure(&cluster.config_path("us")),
+        &["on-disk format 2", "upgrade"],
+    );
     assert_eq!(std::fs::read(&meta).expect("volume.meta is readable"), newer, "not written to");
     std::fs::write(&meta, &original).expect("volume.meta is writable");
 
@@ -100,7 +109,10 @@ fn rejects_wrong_settings_or_directory_without_writing() {
     let other_cluster_config = cluster.write_config_variant("us", "other-world.toml", |table| {
         table["cluster"]["regions"][1]["shards"] = 4.into();
     });
-    assert_contains_all(&cluster.expect_startup_failure(&other_cluster_config), &["cluster.regions differs", "with 4 shards", "with 16 shards"]);
+    assert_contains_all(
+        &cluster.expect_startup_failure(&other_cluster_config),
+        &["cluster.regions differs", "with 4 shards", "with 16 shards"],
+    );
     std::fs::remove_file(other_cluster_config).expect("the file exists");
     cluster.start_node("us");
     let running = cluster.expect_startup_failure(&cluster.config_path("us"));
@@ -115,13 +127,19 @@ fn rejects_wiped_node_with_known_id() {
     let mut cluster = start_cluster();
     cluster.kill9("us");
     wipe(&cluster, "us");
-    assert_contains_all(&cluster.expect_startup_failure(&cluster.config_path("us")), &["no node data", "rejoin as a new node", "new id"]);
+    assert_contains_all(
+        &cluster.expect_startup_failure(&cluster.config_path("us")),
+        &["no node data", "rejoin as a new node", "new id"],
+    );
 
     // Format the node anyway. Its peers know it by its old disk and reject it.
     let mut format = std::process::Command::new(meridian());
     format.arg("format").arg("--config").arg(cluster.config_path("us"));
     let _ = RunningCommand::start(format).finish(TIMEOUT).ok();
-    assert_contains_all(&cluster.expect_startup_failure(&cluster.config_path("us")), &["PEER_REFUSED", "rejoin as a new node", "new id"]);
+    assert_contains_all(
+        &cluster.expect_startup_failure(&cluster.config_path("us")),
+        &["PEER_REFUSED", "rejoin as a new node", "new id"],
+    );
 
     // With no peer reachable, the node waits and serves nothing.
     cluster.kill9("eu");
@@ -171,7 +189,10 @@ fn rejects_wiped_node_without_peers() {
         cluster.terminate(&region);
     }
     wipe(&cluster, "ap");
-    assert_contains_all(&cluster.expect_startup_failure(&cluster.config_path("ap")), &["no node data", "rejoin as a new node", "new id"]);
+    assert_contains_all(
+        &cluster.expect_startup_failure(&cluster.config_path("ap")),
+        &["no node data", "rejoin as a new node", "new id"],
+    );
     assert!(!cluster.node_dir("ap").join("volume").exists(), "a refusal writes nothing");
     for region in ["us", "eu"] {
         cluster.start_node(region);

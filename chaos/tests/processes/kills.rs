@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use meridian_chaos::{Seed, ClusterSetup, TestCluster, consume, print_line};
+use meridian_chaos::{ClusterSetup, Seed, TestCluster, consume, print_line};
 use meridian_sdk::{Client, ClientOptions, Delivery, Event, PublisherOptions};
 use rand::RngExt as _;
 use rand::rngs::StdRng;
@@ -99,15 +99,17 @@ async fn publish(
 
 #[test]
 fn acknowledged_events_survive_kills_exactly_once() {
-    let kills: u32 = std::env::var("MERIDIAN_KILLS")
-        .map_or(DEFAULT_KILLS, |text| text.parse().unwrap_or_else(|_| panic!("MERIDIAN_KILLS={text} is not a number")));
+    let kills: u32 = std::env::var("MERIDIAN_KILLS").map_or(DEFAULT_KILLS, |text| {
+        text.parse().unwrap_or_else(|_| panic!("MERIDIAN_KILLS={text} is not a number"))
+    });
     let mut rng = Seed::for_test("kills").rng();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .enable_all()
         .build()
         .expect("a runtime");
-    let mut cluster = TestCluster::start(ClusterSetup { settings: Some(small_files), ..ClusterSetup::default() });
+    let mut cluster =
+        TestCluster::start(ClusterSetup { settings: Some(small_files), ..ClusterSetup::default() });
     let started = Instant::now();
     let (mut done, mut events, mut round) = (0, 0, 0);
     while done < kills {
@@ -173,7 +175,12 @@ fn kill_random_regions(cluster: &mut TestCluster, rng: &mut StdRng) -> u32 {
 
 /// Stops the publishers, waits for convergence and checks each region against the acknowledged events. Returns their
 /// count.
-fn verify_round(cluster: &TestCluster, runtime: &Runtime, stream: &str, publishing: BTreeMap<String, PublisherTask>) -> u64 {
+fn verify_round(
+    cluster: &TestCluster,
+    runtime: &Runtime,
+    stream: &str,
+    publishing: BTreeMap<String, PublisherTask>,
+) -> u64 {
     let mut lanes: BTreeMap<(String, u32), Vec<String>> = BTreeMap::new();
     for (region, publishing) in publishing {
         for (value, position) in publishing.finish(runtime) {

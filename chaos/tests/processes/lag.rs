@@ -49,7 +49,8 @@ fn mirrored_events_are_not_at_risk_after_restart() {
 
 #[test]
 fn backlog_of_unreachable_origin_is_unknown_via_relay() {
-    let mut cluster = TestCluster::start(ClusterSetup { regions: &["us", "eu", "ap"], wan: "", settings: None });
+    let mut cluster =
+        TestCluster::start(ClusterSetup { regions: &["us", "eu", "ap"], wan: "", settings: None });
     cluster.create_stream(STREAM, 4);
     cluster.publish("eu", STREAM, &lines(1_000), &[]);
     let _ = cluster.wait_converged(STREAM, TIMEOUT);

@@ -1,8 +1,6 @@
 //! Tests that run nodes as real processes, and kill, stop and damage them.
 
-mod no_quorum;
 mod any_node;
-mod partitions_and_clocks;
 mod backpressure;
 mod damage;
 mod durability;
@@ -10,14 +8,16 @@ mod faulted_links;
 mod flights;
 mod full_disk;
 mod gaps;
+mod group_consumer;
 mod groups;
 mod identity;
 mod kills;
 mod lag;
-mod group_consumer;
 mod metering;
+mod no_quorum;
 mod node_kills;
 mod node_lifecycle;
+mod partitions_and_clocks;
 mod peer_tls;
 mod prometheus;
 mod queues;

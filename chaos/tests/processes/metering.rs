@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::process::Command;
 use std::time::Duration;
 
-use meridian_chaos::{LoadGenerator, ClusterSetup, TestCluster, consume, get, numbered_events, wait_until};
+use meridian_chaos::{ClusterSetup, LoadGenerator, TestCluster, consume, get, numbered_events, wait_until};
 use meridian_chaos_live::clock::FakeClock;
 use meridian_sdk::{Admin, Client, ClientOptions, ConsumerOptions, Item, Reason, SdkError, v1};
 use tempfile::TempDir;
@@ -94,8 +94,12 @@ impl MeteredCluster {
         wait_until("metering begins", TIMEOUT, || {
             metered.with_admin("us", async |admin| admin.start_metering(WINDOW).await).map_err(error_text)
         });
-        metered.with_admin("us", async |admin| admin.put_rate_card("list", RATE_CARD, false).await).expect("a card");
-        metered.with_admin("us", async |admin| admin.put_organisation(acme, None).await).expect("an organisation");
+        metered
+            .with_admin("us", async |admin| admin.put_rate_card("list", RATE_CARD, false).await)
+            .expect("a card");
+        metered
+            .with_admin("us", async |admin| admin.put_organisation(acme, None).await)
+            .expect("an organisation");
         metered.cluster.create_stream(STREAM, PARTITIONS);
         metered
     }
@@ -121,7 +125,8 @@ impl MeteredCluster {
     /// Returns the node that seals a region's windows. Only that node exports the unsealed-time metric.
     fn usage_writer_node(&self, region: &str) -> String {
         let seals = |node: &String| {
-            let metrics = get(self.cluster.admin_url(node), "/metrics").map(|(_, text)| text).unwrap_or_default();
+            let metrics =
+                get(self.cluster.admin_url(node), "/metrics").map(|(_, text)| text).unwrap_or_default();
             metrics.lines().any(|line| line.starts_with("meridian_usage_unsealed_seconds "))
         };
         wait_until("a node is the clerk", TIMEOUT, || {
@@ -154,7 +159,10 @@ impl MeteredCluster {
         let (month, stream, by) = (month.to_owned(), stream.to_owned(), vec!["region".to_owned()]);
         let request =
             v1::GetUsageRequest { month, tenant: "default".into(), stream, by, ..Default::default() };
-        let rows = self.with_admin(queried_region, async |admin| admin.usage(request).await).map_err(error_text)?.rows;
+        let rows = self
+            .with_admin(queried_region, async |admin| admin.usage(request).await)
+            .map_err(error_text)?
+            .rows;
         let counted = |row: v1::UsageRow| Some((row.keys[0].clone(), row.counted.get(meter)?.parse().ok()?));
         Ok(rows.into_iter().filter_map(counted).collect())
     }
@@ -195,9 +203,15 @@ impl MeteredCluster {
 
     fn assert_no_alarm(&self, region: &str, month: &str) {
         wait_until("reconciliation has no alarm", TIMEOUT, || {
-            let report = self.with_admin(region, async |admin| admin.reconciliation(month).await).map_err(error_text)?;
+            let report = self
+                .with_admin(region, async |admin| admin.reconciliation(month).await)
+                .map_err(error_text)?;
             assert!(!report.sums.is_empty(), "nothing is compared");
-            if report.differences.iter().any(|difference| difference.alarm) { Err(format!("{report:#?}")) } else { Ok(()) }
+            if report.differences.iter().any(|difference| difference.alarm) {
+                Err(format!("{report:#?}"))
+            } else {
+                Ok(())
+            }
         });
     }
 
@@ -205,14 +219,16 @@ impl MeteredCluster {
     fn verify_invoice(&self, region: &str, month: &str) -> v1::Invoice {
         let invoice_ref = || v1::InvoiceRef { number: "INV-000001".into(), ..Default::default() };
         let checked = wait_until("the invoice is replayed", TIMEOUT, || {
-            self.with_admin(region, async |admin| admin.check_invoice(invoice_ref()).await).map_err(error_text)
+            self.with_admin(region, async |admin| admin.check_invoice(invoice_ref()).await)
+                .map_err(error_text)
         });
         assert!(checked.differences.is_empty() && checked.frames > 0, "{region}: {checked:#?}");
         assert_eq!(checked.replayed_digest, checked.sealed_digest);
         self.assert_no_alarm(region, month);
         let format = v1::get_invoice_request::Format::Unspecified;
-        let invoice =
-            self.with_admin(region, async |admin| admin.invoice(invoice_ref(), format).await).expect("the invoice exists");
+        let invoice = self
+            .with_admin(region, async |admin| admin.invoice(invoice_ref(), format).await)
+            .expect("the invoice exists");
         invoice.invoice.expect("an invoice")
     }
 }
@@ -237,7 +253,8 @@ fn kill_under_load(metered: &mut MeteredCluster) {
     for region in ["us", "eu"] {
         let usage_writer = metered.usage_writer_node(region);
         let shards = metered.cluster.settled_shards(region);
-        let mut leaders = shards.iter().filter_map(|shard| shard.leader).map(|id| metered.cluster.name_of(id));
+        let mut leaders =
+            shards.iter().filter_map(|shard| shard.leader).map(|id| metered.cluster.name_of(id));
         let other = leaders.find(|leader| *leader != usage_writer);
         for victim in [usage_writer].into_iter().chain(other) {
             metered.cluster.kill9(&victim);
@@ -259,7 +276,8 @@ fn restore_after_a_read(metered: &mut MeteredCluster, stream: &str) {
     metered.runtime.block_on(async {
         let client = metered.client(&["us-3".to_owned()]);
         let mut reader = client.consumer(stream, ConsumerOptions::default()).expect("a reader");
-        while !matches!(reader.next().await.expect("the survivor serves its stored events"), Item::Event(_)) {}
+        while !matches!(reader.next().await.expect("the survivor serves its stored events"), Item::Event(_)) {
+        }
     });
     let cluster = &mut metered.cluster;
     let mut nodes = vec!["us-3".to_owned()];
@@ -307,7 +325,8 @@ fn billing_matches_logs_after_kills_and_restore() {
         });
     }
 
-    let month = metered.with_admin("us", async |admin| admin.usage(Default::default()).await).expect("usage").month;
+    let month =
+        metered.with_admin("us", async |admin| admin.usage(Default::default()).await).expect("usage").month;
     assert_eq!(month, MONTH.0);
     metered.seal(&month, true).expect("the month is sealed");
     let invoice = metered.verify_invoice("us", &month);
@@ -359,7 +378,9 @@ fn unfetched_events_are_not_billed_as_transfer() {
     metered.cluster.wait_ready("us");
 
     let retained_bytes = wait_until("eu has the end", TIMEOUT, || {
-        let lanes = |region| metered.with_admin(region, async |admin| admin.list_lanes("short").await).map_err(error_text);
+        let lanes = |region| {
+            metered.with_admin(region, async |admin| admin.list_lanes("short").await).map_err(error_text)
+        };
         let (us, eu) = (lanes("us")?, lanes("eu")?);
         let written = us.iter().find(|lane| lane.origin == "us").ok_or("no lane")?;
         if eu.iter().any(|lane| lane.end == written.end) { Ok(written.bytes) } else { Err(format!("{eu:?}")) }
@@ -408,7 +429,10 @@ fn month_seals_on_time_despite_clock_years_ahead() {
     metered.wait_sealed("us", reference.now_ms() + 2000);
     assert!(metered.sealed_through("us").is_ok_and(|through| through < end_ms));
     let rejection = metered.seal(month, false).expect_err("the month goes on");
-    assert!(matches!(&rejection, SdkError::Refused(error) if error.reason == Reason::MonthOpen), "{rejection}");
+    assert!(
+        matches!(&rejection, SdkError::Refused(error) if error.reason == Reason::MonthOpen),
+        "{rejection}"
+    );
 
     let offset = reference.offset_to(end - 2);
     clocks.values().for_each(|clock| clock.set_offset(offset).expect("a file"));

@@ -65,7 +65,8 @@ fn next_response(
     responses: &mut Streaming<v1::SubscribeResponse>,
     timeout: Duration,
 ) -> Option<Response> {
-    let message = runtime.block_on(async { tokio::time::timeout(timeout, responses.message()).await }).ok()?;
+    let message =
+        runtime.block_on(async { tokio::time::timeout(timeout, responses.message()).await }).ok()?;
     let message = message.unwrap_or_else(|status| panic!("the subscription ended: {status:?}"));
     Some(message.expect("the subscription stays open").response.expect("a word"))
 }

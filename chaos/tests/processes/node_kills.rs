@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use meridian_chaos::{
-    LoadGenerator, VerifyReport, Seed, ClusterSetup, ShardRow, TestCluster, assert_stored_exactly, longest_ack_gap, numbered_events, print_line, wait_until,
+    ClusterSetup, LoadGenerator, Seed, ShardRow, TestCluster, VerifyReport, assert_stored_exactly,
+    longest_ack_gap, numbered_events, print_line, wait_until,
 };
 use meridian_sdk::{Client, ClientOptions, Event, LaneExtent};
 use meridian_types::{Lane, Partition, StreamId, shard_of};
@@ -73,7 +74,9 @@ fn every_region_returns_all_lines_after_repeated_node_kills() {
     let started = Instant::now();
     let loads: Vec<LoadGenerator> = airports
         .iter()
-        .map(|airport| LoadGenerator::start(&runtime, &cluster, airport.region, STREAM, rate, flights(airport)))
+        .map(|airport| {
+            LoadGenerator::start(&runtime, &cluster, airport.region, STREAM, rate, flights(airport))
+        })
         .collect();
     let kills = kill_until_published(&mut cluster, &loads, &mut rng);
     let (mut acknowledged, mut longest_gap) = (0, Duration::ZERO);
@@ -200,7 +203,10 @@ fn publishing_resumes_after_leader_is_killed_or_paused() {
     // Another node leads while the first is dead.
     let after = shard(&cluster, "us", STREAM, 0);
     assert!(after.leader != before.leader && after.epoch > before.epoch, "{before:?}, then {after:?}");
-    print_line(&format!("node_kills: {first} killed, which led {}: resumed after {resumed:.2?}", before.name()));
+    print_line(&format!(
+        "node_kills: {first} killed, which led {}: resumed after {resumed:.2?}",
+        before.name()
+    ));
     cluster.start_node(&first);
 
     let before = shard(&cluster, "us", STREAM, 0);
@@ -229,7 +235,11 @@ fn publishing_resumes_after_leader_is_killed_or_paused() {
     load.wait_for_ack(&runtime);
     let acked = load.finish(&runtime);
     assert_stored_exactly(&cluster, "us", STREAM, &acked);
-    print_line(&format!("node_kills: {} events, silent for at most {:.2?}", acked.len(), longest_ack_gap(&acked)));
+    print_line(&format!(
+        "node_kills: {} events, silent for at most {:.2?}",
+        acked.len(),
+        longest_ack_gap(&acked)
+    ));
 }
 
 /// The replica set and leadership of each shard.
@@ -258,10 +268,15 @@ fn move_command<'a>(shard: &'a str, from: &'a str, to: &'a str) -> [&'a str; 8] 
 #[test]
 fn rejects_draining_or_removing_last_replica() {
     // Prevent elections, because `assert_rejected` compares epochs.
-    let cluster = TestCluster::start(ClusterSetup { regions: &["us"], wan: "", settings: Some(tolerate_long_pauses) });
+    let cluster =
+        TestCluster::start(ClusterSetup { regions: &["us"], wan: "", settings: Some(tolerate_long_pauses) });
     let _ = cluster.settled_shards("us");
     let node = cluster.id_of("us").to_string();
-    assert_rejected(&cluster, &["node", "drain", &node], &["the only replica of shard", "no other node is active"]);
+    assert_rejected(
+        &cluster,
+        &["node", "drain", &node],
+        &["the only replica of shard", "no other node is active"],
+    );
     assert_rejected(&cluster, &["node", "remove", &node], &["the only replica of 16 shards"]);
     assert_eq!(cluster.list_nodes("us")[0].draining, Some(false));
 }
@@ -283,8 +298,14 @@ fn rejects_invalid_operations_and_removes_node_under_load() {
     let rows = cluster.settled_shards("us");
     assert!(rows.iter().all(|row| row.members.len() == 3), "{rows:?}");
     // Commands contact the first node first, so it must not be the target that gets paused.
-    let row = rows.into_iter().find(|row| row.members.contains(&node_ids[0])).expect("the first node has a replica");
-    let spare = *node_ids.iter().find(|node| !row.members.contains(node)).expect("one of the four nodes has no replica");
+    let row = rows
+        .into_iter()
+        .find(|row| row.members.contains(&node_ids[0]))
+        .expect("the first node has a replica");
+    let spare = *node_ids
+        .iter()
+        .find(|node| !row.members.contains(node))
+        .expect("one of the four nodes has no replica");
     let (name, spare_name) = (row.name(), cluster.name_of(spare));
     let (member, other) = (row.members[0].to_string(), row.members[1].to_string());
     let to = spare.to_string();
@@ -307,7 +328,9 @@ fn rejects_invalid_operations_and_removes_node_under_load() {
     assert_eq!(placement_snapshot(&cluster), before);
 
     // A move that cannot finish because the target is paused. Repeating it succeeds, but a different move fails.
-    let current_row = || cluster.shards("us").into_iter().find(|current| current.name() == name).expect("the shard is listed");
+    let current_row = || {
+        cluster.shards("us").into_iter().find(|current| current.name() == name).expect("the shard is listed")
+    };
     cluster.pause(&spare_name);
     for _ in 0..2 {
         let _ = cluster.cli(&move_command(&name, &member, &to)).ok();
@@ -352,7 +375,8 @@ fn rejects_invalid_operations_and_removes_node_under_load() {
 
 /// Drains two nodes concurrently, of which only one can succeed, and removes that node under load.
 fn remove_node_under_load(cluster: &mut TestCluster, runtime: &Runtime, node_ids: &[u32]) {
-    let before = LoadGenerator::start(runtime, cluster, "us", STREAM, PRELOAD.1, numbered_events().take(PRELOAD.0));
+    let before =
+        LoadGenerator::start(runtime, cluster, "us", STREAM, PRELOAD.1, numbered_events().take(PRELOAD.0));
     let mut acked = before.finish_all(runtime);
     let mut load = LoadGenerator::start(runtime, cluster, "us", STREAM, RATE, numbered_events());
     load.wait_for_ack(runtime);

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use meridian_chaos::{
-    LoadGenerator, NodeRow, ClusterSetup, ShardRow, TestCluster, assert_stored_exactly, longest_ack_gap, numbered_events, print_line, wait_until,
+    ClusterSetup, LoadGenerator, NodeRow, ShardRow, TestCluster, assert_stored_exactly, longest_ack_gap,
+    numbered_events, print_line, wait_until,
 };
 use tokio::runtime::Runtime;
 
@@ -209,8 +210,8 @@ fn rejects_invalid_node_additions() {
     let row = listed_node(&cluster, 4).expect("the node is listed");
     assert_eq!((row.joined, row.live), (Some(false), Some(false)), "{row:?}");
     let other_disk = "00000000-0000-4000-8000-0000000000d5";
-    let _ = add("5", "us", disk, "http://127.0.0.1:3", "http://127.0.0.1:4")
-        .failed_with(&["belongs to node 4"]);
+    let _ =
+        add("5", "us", disk, "http://127.0.0.1:3", "http://127.0.0.1:4").failed_with(&["belongs to node 4"]);
     let _ = add("4", "us", other_disk, peer, client).failed_with(&["node 4 is registered with disk"]);
     let _ = cluster.cli(&["node", "remove", "4", "--region", "us"]).ok();
     assert_eq!(cluster.list_nodes("us"), before);

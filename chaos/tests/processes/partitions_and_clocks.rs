@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use meridian_chaos::{print_line, wait_until};
+use meridian_chaos_live::cluster::{ClusterSpec, DiskKind, LiveCluster, client_runtime};
 use meridian_chaos_live::or_skip;
-use meridian_chaos_live::cluster::{DiskKind, ClusterSpec, LiveCluster, client_runtime};
 use meridian_sdk::{GroupOptions, GroupScope, Job, JobError, WorkerOptions, v1};
 use meridian_types::Cursor;
 use tokio::runtime::Runtime;
@@ -50,8 +50,12 @@ fn group_cursor(group: &v1::Group) -> Cursor {
 
 #[test]
 fn partitioned_regions_both_consume_until_healed() {
-    let Some((cluster, runtime)) = start("groups of regions that are cut off", &two_regions()) else { return };
-    let new_client = |number, region| GroupClient::connect(&runtime, cluster.endpoints(number), region, (STREAM, "billing"));
+    let Some((cluster, runtime)) = start("groups of regions that are cut off", &two_regions()) else {
+        return;
+    };
+    let new_client = |number, region| {
+        GroupClient::connect(&runtime, cluster.endpoints(number), region, (STREAM, "billing"))
+    };
     let (us, eu) = (new_client(1, "us"), new_client(2, "eu"));
     let (handled_in_us, handled_in_eu) = (HandledLog::default(), HandledLog::default());
     let assigned_count = Arc::new(AtomicUsize::new(0));
@@ -82,9 +86,11 @@ fn partitioned_regions_both_consume_until_healed() {
 
     cluster.relay.update_all(|profile| profile.up = true);
     us.wait_for("us stands by", |group| group.active_region == "eu");
-    wait_until("the member in us knows that it has nothing", TIMEOUT, || match assigned_count.load(Ordering::Relaxed) {
-        0 => Ok(()),
-        assigned_count => Err(format!("it has {assigned_count} partitions")),
+    wait_until("the member in us knows that it has nothing", TIMEOUT, || {
+        match assigned_count.load(Ordering::Relaxed) {
+            0 => Ok(()),
+            assigned_count => Err(format!("it has {assigned_count} partitions")),
+        }
     });
     let now = eu.wait_for("eu has the group still", |group| group.active_region == "eu");
     assert!(group_cursor(&now).has_reached(&before), "eu went back: {now:?}");
@@ -105,8 +111,12 @@ fn partitioned_regions_both_consume_until_healed() {
 
 #[test]
 fn group_does_not_fail_over_while_third_region_relays() {
-    let Some((cluster, runtime)) = start("groups around a link that is cut", &ClusterSpec::default()) else { return };
-    let new_client = |number, region| GroupClient::connect(&runtime, cluster.endpoints(number), region, (STREAM, "billing"));
+    let Some((cluster, runtime)) = start("groups around a link that is cut", &ClusterSpec::default()) else {
+        return;
+    };
+    let new_client = |number, region| {
+        GroupClient::connect(&runtime, cluster.endpoints(number), region, (STREAM, "billing"))
+    };
     let (us, eu) = (new_client(1, "us"), new_client(2, "eu"));
     let (handled_in_us, handled_in_eu) = (HandledLog::default(), HandledLog::default());
     let global = options().scope(GroupScope::Global);
@@ -149,7 +159,8 @@ fn clock_jump_expires_no_session_lease_or_delay() {
     let (group, queue) = (new_client("billing"), new_client("mails"));
     let (by_group, by_queue) = (HandledLog::default(), HandledLog::default());
     let members = [group.join(options(), &by_group), group.join(options(), &by_group)];
-    let _worker = queue.spawn_worker("worker", WorkerOptions::default().lease(LONG_DELAY), &by_queue, handle_job);
+    let _worker =
+        queue.spawn_worker("worker", WorkerOptions::default().lease(LONG_DELAY), &by_queue, handle_job);
     let balanced = group.wait_for("both have their share", |group| {
         group.members.len() == 2 && group.members.iter().all(|member| member.partitions == PARTITIONS / 2)
     });
@@ -180,23 +191,39 @@ fn clock_jump_expires_no_session_lease_or_delay() {
 
     // A restarted process can measure elapsed time only by the wall clock.
     cluster.kill(&[0]).expect("the node can be killed");
-    cluster.node(0).clock().and_then(|clock| clock.set_offset(HOUR_SECS as i64)).expect("the node has a fake clock");
+    cluster
+        .node(0)
+        .clock()
+        .and_then(|clock| clock.set_offset(HOUR_SECS as i64))
+        .expect("the node has a fake clock");
     cluster.launch(0).expect("the node starts");
     cluster.wait_ready(0).expect("the node becomes ready");
     wait_until("both are tried again", TIMEOUT, || {
         let rows = by_queue.events();
         let retried: Vec<&String> =
             rows.iter().filter(|row| row.may_be_repeated).map(|row| &row.value).collect();
-        if unfinished.iter().all(|value| retried.contains(&value)) { Ok(()) } else { Err(format!("{retried:?}")) }
+        if unfinished.iter().all(|value| retried.contains(&value)) {
+            Ok(())
+        } else {
+            Err(format!("{retried:?}"))
+        }
     });
 }
 
 /// Sets the clock of the node in us `ahead` seconds ahead, and waits until the node uses it.
 fn set_clock(cluster: &LiveCluster, us: &GroupClient<'_>, ahead: u64) {
-    cluster.node(0).clock().and_then(|clock| clock.set_offset(ahead as i64)).expect("the node has a fake clock");
+    cluster
+        .node(0)
+        .clock()
+        .and_then(|clock| clock.set_offset(ahead as i64))
+        .expect("the node has a fake clock");
     wait_until("the node lives by its clock", TIMEOUT, || {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("the system clock is after 1970");
         let (expected, actual) = (now.as_millis() as u64 + ahead * 1000, us.clock_ms());
-        if actual.abs_diff(expected) < CLOCK_TOLERANCE_MS { Ok(()) } else { Err(format!("{actual}, not {expected}")) }
+        if actual.abs_diff(expected) < CLOCK_TOLERANCE_MS {
+            Ok(())
+        } else {
+            Err(format!("{actual}, not {expected}"))
+        }
     });
 }

@@ -4,7 +4,10 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use meridian_chaos::{AckedEvent, LoadGenerator, ClusterSetup, TestCluster, get, assert_stored_exactly, longest_ack_gap, numbered_events, print_line, wait_until};
+use meridian_chaos::{
+    AckedEvent, ClusterSetup, LoadGenerator, TestCluster, assert_stored_exactly, get, longest_ack_gap,
+    numbered_events, print_line, wait_until,
+};
 use meridian_tls::{Authority, CertificateNames, NodeName, Subject, Validity};
 use meridian_types::{ClusterUuid, NodeId};
 
@@ -95,8 +98,10 @@ fn migrates_to_peer_tls_under_load() {
     }
 
     // Rotate the certificates one by one. Nodes reload them without dropping connections.
-    let third_node_certificate =
-        || CertificateNames::from_file(&cluster.node_dir("us-3").join("peer.crt")).expect("the certificate exists");
+    let third_node_certificate = || {
+        CertificateNames::from_file(&cluster.node_dir("us-3").join("peer.crt"))
+            .expect("the certificate exists")
+    };
     let first = third_node_certificate();
     for node in cluster.node_names() {
         certificates.issue(&cluster, &node);
@@ -130,7 +135,8 @@ fn migrates_to_peer_tls_under_load() {
     assert_stored_exactly(&cluster, "us", STREAM, &acked);
     // A node is declared dead one second after its last heartbeat.
     assert!(cutoff_time < REVOCATION_TIMEOUT + Duration::from_secs(2), "{cutoff_time:?}");
-    let (during_migration, after): (Vec<AckedEvent>, Vec<AckedEvent>) = acked.into_iter().partition(|acked| acked.acked_at < revoked_at);
+    let (during_migration, after): (Vec<AckedEvent>, Vec<AckedEvent>) =
+        acked.into_iter().partition(|acked| acked.acked_at < revoked_at);
     print_line(&format!(
         "peer_tls: {} events while three nodes went to TLS in three steps, silent for at most {:.2?}; a revoked node was out in {cutoff_time:.2?}, \
          silent for {:.2?}",

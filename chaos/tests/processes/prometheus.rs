@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, SystemTime};
 
-use meridian_chaos::{RunningCommand, CommandOutput, ClusterSetup, TestCluster, free_ports, get, skip, wait_until};
+use meridian_chaos::{
+    ClusterSetup, CommandOutput, RunningCommand, TestCluster, free_ports, get, skip, wait_until,
+};
 use serde_json::{Value, json};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -87,14 +89,18 @@ fn every_alert_has_runbook_entry_and_valid_test() {
         assert!(metric.is_some() || name == "up", "no node has {name}");
         let metric_labels = metric.map(|metric| metric.labels.as_slice()).unwrap_or_default();
         for label in labels.split(',').filter_map(|label| Some(label.split_once('=')?.0)) {
-            assert!(TARGET_LABELS.contains(&label) || metric_labels.iter().any(|metric_labels| metric_labels == label), "{name} has no {label}");
+            assert!(
+                TARGET_LABELS.contains(&label)
+                    || metric_labels.iter().any(|metric_labels| metric_labels == label),
+                "{name} has no {label}"
+            );
         }
     }
 }
 
 #[test]
 fn alert_rules_fire_on_time() {
-    let Some(promtool) = find_tool("promtool", "each_rule_raises_its_alert_in_time_and_not_before") else {
+    let Some(promtool) = find_tool("promtool", "alert_rules_fire_on_time") else {
         return;
     };
     let dir = root().join("infra/observability");
@@ -170,7 +176,11 @@ fn sample_all_series(end_time: u64) -> String {
         let metric_labels = labels.iter().map(|label| format!(",{label}=\"x\"")).collect::<String>();
         for step in 0..=40 {
             let time = end_time - 600 + 15 * step;
-            let _ = writeln!(text, "{name}{{job=\"x\",instance=\"x\"{metric_labels}{extra_labels}}} {} {time}", step + 1);
+            let _ = writeln!(
+                text,
+                "{name}{{job=\"x\",instance=\"x\"{metric_labels}{extra_labels}}} {} {time}",
+                step + 1
+            );
         }
     };
     for Metric { name, is_histogram, labels } in metrics() {
@@ -201,7 +211,7 @@ fn substitute_variables(query: &str) -> String {
 
 #[test]
 fn dashboards_use_existing_metrics_and_labels() {
-    let test = "dashboards_name_metrics_and_labels_that_nodes_have";
+    let test = "dashboards_use_existing_metrics_and_labels";
     let (Some(promtool), Some(server)) = (find_tool("promtool", test), find_tool("prometheus", test)) else {
         return;
     };
@@ -211,9 +221,11 @@ fn dashboards_use_existing_metrics_and_labels() {
     std::fs::write(dir.path().join("prometheus.yml"), "{}").expect("prometheus.yml can be written");
     run(&promtool, &["tsdb", "create-blocks-from", "openmetrics", "all", "data"], dir.path());
     let prometheus = Prometheus::start(&server, dir.path());
-    wait_until("Prometheus has the series", TIMEOUT, || match prometheus.query("meridian_node_info", now)?.len() {
-        1 => Ok(()),
-        other => Err(format!("{other} series")),
+    wait_until("Prometheus has the series", TIMEOUT, || {
+        match prometheus.query("meridian_node_info", now)?.len() {
+            1 => Ok(()),
+            other => Err(format!("{other} series")),
+        }
     });
     assert_eq!(prometheus.query("meridian_no_such_thing", now), Ok(Vec::new()));
 
@@ -223,7 +235,8 @@ fn dashboards_use_existing_metrics_and_labels() {
         let panels = dashboard["panels"].as_array().expect(name);
         for target in panels.iter().flat_map(|panel| panel["targets"].as_array().expect(name)) {
             let query = substitute_variables(target["expr"].as_str().expect(name));
-            let series = prometheus.query(&query, now).unwrap_or_else(|error| panic!("{name}: {query}: {error}"));
+            let series =
+                prometheus.query(&query, now).unwrap_or_else(|error| panic!("{name}: {query}: {error}"));
             assert!(!series.is_empty(), "{name}: {query} finds nothing: a metric or label does not exist");
             let legend = target["legendFormat"].as_str().unwrap_or_default();
             for label in legend.split("{{").skip(1).filter_map(|rest| rest.split("}}").next()) {
@@ -256,7 +269,7 @@ fn monitor_cluster(cluster: &TestCluster, program: &Path) -> Prometheus {
 
 #[test]
 fn killed_region_raises_alert_until_restarted() {
-    let Some(program) = find_tool("prometheus", "a_killed_region_is_heard_of_until_it_is_back") else { return };
+    let Some(program) = find_tool("prometheus", "killed_region_raises_alert_until_restarted") else { return };
     let mut cluster = TestCluster::start(ClusterSetup { wan: "", ..ClusterSetup::default() });
     cluster.create_stream("orders", 4);
     let lines: Vec<String> = (0..1_000).map(|number| number.to_string()).collect();

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_chaos::{RunningCommand, ClusterSetup, TestCluster, consume, meridian, wait_until};
+use meridian_chaos::{ClusterSetup, RunningCommand, TestCluster, consume, meridian, wait_until};
 use meridian_sdk::WorkerOptions;
 use serde_json::Value;
 use tokio::sync::Barrier;
@@ -115,8 +115,8 @@ fn worker_fails_over_only_for_global_queue() {
     cluster.create_stream(STREAM, 2);
     let _ = cluster.cli(&["queue", "create", STREAM, "global", "--scope", "global", "--region", "us"]).ok();
     let endpoints = [cluster.endpoints("us"), cluster.endpoints("eu")].concat();
-    let [regional, global] =
-        ["regional", "global"].map(|queue| GroupClient::connect(&runtime, endpoints.clone(), "us", (STREAM, queue)));
+    let [regional, global] = ["regional", "global"]
+        .map(|queue| GroupClient::connect(&runtime, endpoints.clone(), "us", (STREAM, queue)));
     let eu = GroupClient::connect(&runtime, cluster.endpoints("eu"), "eu", (STREAM, "global"));
     let (regional_handled, global_handled) = (HandledLog::default(), HandledLog::default());
     let before = global.publish("job", 20);

@@ -38,7 +38,8 @@ fn switch_raft(cluster: &TestCluster, region: &str, path: &str) {
 
 #[test]
 fn data_path_works_without_catalog_quorum() {
-    let mut cluster = TestCluster::start(ClusterSetup { settings: Some(enable_raft_switch), ..ClusterSetup::default() });
+    let mut cluster =
+        TestCluster::start(ClusterSetup { settings: Some(enable_raft_switch), ..ClusterSetup::default() });
     cluster.create_stream(STREAM, 4);
     assert_data_path_works(&cluster, "before", 1500);
 

@@ -60,12 +60,14 @@ fn reachable_regions_see_recreation_before_command_returns() {
 
 #[test]
 fn stray_events_are_retained_until_recovered() {
-    let cluster = TestCluster::start(ClusterSetup { settings: Some(enable_raft_switch), ..ClusterSetup::default() });
+    let cluster =
+        TestCluster::start(ClusterSetup { settings: Some(enable_raft_switch), ..ClusterSetup::default() });
     create(&cluster);
     cluster.publish("ap", STREAM, &lines("old", 50), &[]);
     assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, 50);
 
-    let raft = |path| assert_eq!(post(cluster.admin_url("ap"), path).expect("the admin listener responds").0, 200);
+    let raft =
+        |path| assert_eq!(post(cluster.admin_url("ap"), path).expect("the admin listener responds").0, 200);
     raft("/raft/stop");
     for stderr in [delete(&cluster), create(&cluster)] {
         assert!(stderr.contains("not yet confirmed") && stderr.contains("ap"), "{stderr}");
@@ -81,7 +83,8 @@ fn stray_events_are_retained_until_recovered() {
     });
     assert_eq!((&row["name"], &row["regions"]["ap"]), (&STREAM.into(), &100.into()));
     wait_until("the region counts them", TIMEOUT, || {
-        let (_, text) = meridian_chaos::get(cluster.admin_url("ap"), "/metrics").expect("the admin listener responds");
+        let (_, text) =
+            meridian_chaos::get(cluster.admin_url("ap"), "/metrics").expect("the admin listener responds");
         if text.contains("meridian_stray_events 100") { Ok(()) } else { Err("not yet".to_owned()) }
     });
     let id = row["id"].to_string();

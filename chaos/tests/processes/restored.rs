@@ -98,7 +98,10 @@ fn restore_by_command(cluster: &mut TestCluster, lost: &[&str; 2]) -> Vec<String
     let _ = restore("99", &[]).failed_with(&["node 99 is not in region us"]);
     let dry = restore(&lost_ids, &["--dry-run"]).ok();
     let output = String::from_utf8_lossy(&dry.stdout);
-    assert!(output.contains("incarnation 1 will be replaced by 2") && output.contains("RECOVERED"), "{output}");
+    assert!(
+        output.contains("incarnation 1 will be replaced by 2") && output.contains("RECOVERED"),
+        "{output}"
+    );
     assert!(cluster.is_running("us-3") && !cluster.is_ready(&added[0]), "a dry run changes nothing");
 
     let _ = restore(&lost_ids, &[]).ok();
@@ -165,7 +168,8 @@ fn restore_recovers_shards_from_last_replica() {
         let _ = cluster.run_with_config(&["node", "add", "--replaces", &old.to_string()], &added).ok();
         cluster.launch(&added);
     }
-    let survivor = cluster.nodes_of("us").into_iter().find(|name| !names.contains(name)).expect("three nodes remain");
+    let survivor =
+        cluster.nodes_of("us").into_iter().find(|name| !names.contains(name)).expect("three nodes remain");
     wait_until("the region is restored", TIMEOUT, || match incarnation(&cluster, &runtime, &survivor) {
         Some(2) => Ok(()),
         other => Err(format!("{other:?}")),
@@ -286,7 +290,12 @@ fn run_restore_scenario(trigger: RestoreTrigger) {
     for number in 0..EVENTS_BEFORE {
         assert!(eu.contains_key(&number.to_string()), "{number} was mirrored before");
     }
-    assert!(new.len() >= EVENTS_BEFORE && old.len() >= EVENTS_BEFORE, "{} of the old, {} of the new", old.len(), new.len());
+    assert!(
+        new.len() >= EVENTS_BEFORE && old.len() >= EVENTS_BEFORE,
+        "{} of the old, {} of the new",
+        old.len(),
+        new.len()
+    );
     let lost_count = old.iter().filter(|value| !eu.contains_key(**value)).count();
     print_line(&format!(
         "restored: {} events acknowledged before, {} after; {lost_count} were acknowledged, reached nobody else and went with the disks",

@@ -46,7 +46,8 @@ fn has_secret(dir: &Path) -> bool {
 
 #[test]
 fn expired_events_leave_all_disks_and_returning_node_skips_them() {
-    let mut cluster = TestCluster::start(ClusterSetup { settings: Some(fast_retention), ..ClusterSetup::default() });
+    let mut cluster =
+        TestCluster::start(ClusterSetup { settings: Some(fast_retention), ..ClusterSetup::default() });
     let create =
         ["stream", "create", STREAM, "--partitions", "2", "--retention-bytes", "20KiB", "--region", "us"];
     let _ = cluster.cli(&create).ok();
@@ -84,7 +85,11 @@ fn expired_events_leave_all_disks_and_returning_node_skips_them() {
     cluster.start_node("us");
     wait_until("us keeps what it kept before", TIMEOUT, || {
         let current = read(&cluster, "us");
-        if current == retained { Ok(()) } else { Err(format!("{} events, before {}", current.len(), retained.len())) }
+        if current == retained {
+            Ok(())
+        } else {
+            Err(format!("{} events, before {}", current.len(), retained.len()))
+        }
     });
     assert!(cluster.cli(&group_consume).ok().stdout.is_empty(), "the group has handled all of them");
 

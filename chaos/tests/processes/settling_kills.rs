@@ -4,7 +4,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use meridian_chaos::{AckedEvent, LoadGenerator, EventRow, Seed, ClusterSetup, TestCluster, get, assert_stored_exactly, numbered_events, print_line, wait_until};
+use meridian_chaos::{
+    AckedEvent, ClusterSetup, EventRow, LoadGenerator, Seed, TestCluster, assert_stored_exactly, get,
+    numbered_events, print_line, wait_until,
+};
 use rand::RngExt as _;
 
 /// After each restart, a node immediately settles any eligible files.
@@ -30,15 +33,24 @@ fn fast_retention(table: &mut toml::Table) {
 fn settled_files(cluster: &TestCluster, node: &str) -> u64 {
     let (_, text) = get(cluster.admin_url(node), "/metrics").expect("the node is running");
     let line = text.lines().find(|line| line.starts_with("meridian_settled_files_total"));
-    let count =
-        line.and_then(|line| line.rsplit(' ').next()).unwrap_or_else(|| panic!("the metric is missing: {text}"));
+    let count = line
+        .and_then(|line| line.rsplit(' ').next())
+        .unwrap_or_else(|| panic!("the metric is missing: {text}"));
     count.parse().expect("a count")
 }
 
 /// Returns the retained events of the short-retention stream in a region, by partition.
 fn retained_events(cluster: &TestCluster, region: &str) -> BTreeMap<u32, Vec<(u64, String)>> {
-    let consume =
-        ["consume", SHORT_STREAM, "--from", "start", "--until-caught-up", "--with-metadata", "--region", region];
+    let consume = [
+        "consume",
+        SHORT_STREAM,
+        "--from",
+        "start",
+        "--until-caught-up",
+        "--with-metadata",
+        "--region",
+        region,
+    ];
     let read = String::from_utf8(cluster.cli(&consume).ok().stdout).expect("UTF-8");
     let mut lanes: BTreeMap<u32, Vec<(u64, String)>> = BTreeMap::new();
     for line in read.lines().filter(|line| !line.starts_with("{\"gap\"")) {
@@ -71,7 +83,11 @@ fn retained_events_survive_kills_during_settling() {
     let mut rng = Seed::for_test("settling_kills").rng();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let runtime = runtime.expect("a runtime");
-    let mut cluster = TestCluster::start(ClusterSetup { regions: &REGIONS, wan: "us-eu=5ms", settings: Some(fast_retention) });
+    let mut cluster = TestCluster::start(ClusterSetup {
+        regions: &REGIONS,
+        wan: "us-eu=5ms",
+        settings: Some(fast_retention),
+    });
     for stream in [PERMANENT_STREAM, SHORT_STREAM] {
         cluster.create_stream(stream, 2);
     }

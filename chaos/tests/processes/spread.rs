@@ -4,7 +4,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use meridian_chaos::{AckedEvent, LoadGenerator, ClusterSetup, TestCluster, get, numbered_events, print_line, wait_until};
+use meridian_chaos::{
+    AckedEvent, ClusterSetup, LoadGenerator, TestCluster, get, numbered_events, print_line, wait_until,
+};
 use meridian_sdk::{Client, ClientOptions};
 use meridian_types::Lane;
 use tokio::runtime::Runtime;
@@ -95,8 +97,16 @@ fn spread_shards_are_mirrored_without_reconnects() {
     assert!(extra_connections > 0, "no node of us has everything");
     let before: Vec<_> = nodes.iter().map(|node| link_interruptions(&cluster, node)).collect();
 
-    let load =
-        |cluster: &TestCluster, region| LoadGenerator::start(&runtime, cluster, region, STREAM, RATE, numbered_events().take(EVENTS_PER_REGION));
+    let load = |cluster: &TestCluster, region| {
+        LoadGenerator::start(
+            &runtime,
+            cluster,
+            region,
+            STREAM,
+            RATE,
+            numbered_events().take(EVENTS_PER_REGION),
+        )
+    };
     let loads = ["us", "eu"].map(|region| load(&cluster, region));
     let acked: Vec<AckedEvent> = loads.into_iter().flat_map(|load| load.finish_all(&runtime)).collect();
     wait_mirrored(&runtime, &cluster, acked.len() as u64);
@@ -105,7 +115,8 @@ fn spread_shards_are_mirrored_without_reconnects() {
 
     // Kill and restart a node with the only replica of some shards, under load.
     let victim = cluster.name_of(*leaders.last().expect("there is a leader"));
-    let mut loads = ["us", "eu"].map(|region| LoadGenerator::start(&runtime, &cluster, region, STREAM, RATE, numbered_events()));
+    let mut loads = ["us", "eu"]
+        .map(|region| LoadGenerator::start(&runtime, &cluster, region, STREAM, RATE, numbered_events()));
     for load in &mut loads {
         load.wait_for_ack(&runtime);
     }

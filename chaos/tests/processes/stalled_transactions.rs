@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use meridian_chaos::{CommandOutput, ClusterSetup, TestCluster, free_ports, get, wait_until};
+use meridian_chaos::{ClusterSetup, CommandOutput, TestCluster, free_ports, get, wait_until};
 use meridian_sdk::v1;
 use meridian_sdk::v1::queue_service_client::QueueServiceClient;
 use serde_json::Value;
@@ -23,7 +23,8 @@ fn listen_for_kafka(config: &mut toml::Table) {
 }
 
 fn kafka_address(cluster: &TestCluster, region: &str) -> String {
-    let text = std::fs::read_to_string(cluster.config_path(&cluster.nodes_of(region)[0])).expect("a node.toml");
+    let text =
+        std::fs::read_to_string(cluster.config_path(&cluster.nodes_of(region)[0])).expect("a node.toml");
     let config: toml::Table = text.parse().expect("TOML");
     config["listen"]["kafka"].as_str().expect("an address").to_owned()
 }
@@ -34,7 +35,8 @@ fn start(nodes: u32) -> (TestCluster, Transaction) {
 }
 
 fn start_regions(regions: &'static [&'static str], nodes: u32) -> (TestCluster, Transaction) {
-    let cluster = TestCluster::start_with(ClusterSetup { regions, wan: "", settings: Some(listen_for_kafka) }, nodes);
+    let cluster =
+        TestCluster::start_with(ClusterSetup { regions, wan: "", settings: Some(listen_for_kafka) }, nodes);
     cluster.create_stream(OTHER_STREAM, 1);
     cluster.create_stream(STREAM, 1);
     let transaction = Transaction::begin(&kafka_address(&cluster, "us"), STREAM);
@@ -73,7 +75,11 @@ fn check_worker_sees_stall(cluster: &TestCluster) -> Result<(), String> {
         queues.receive(request).await.map_err(|status| status.to_string())
     })?;
     let response = response.into_inner();
-    if response.events.is_empty() && response.stalled.len() == 1 { Ok(()) } else { Err(format!("{response:?}")) }
+    if response.events.is_empty() && response.stalled.len() == 1 {
+        Ok(())
+    } else {
+        Err(format!("{response:?}"))
+    }
 }
 
 fn assert_gauge(cluster: &TestCluster, name: &str, value: u32) {
@@ -97,7 +103,8 @@ fn stall_is_reported_and_skipped_and_late_commit_is_readable() {
     let skip = ["transaction", "skip", STREAM, "--region", "eu", "--json"];
     assert_eq!(cluster.cli(&skip).ok().json::<Vec<Value>>().len(), 0, "its origin is alive");
     let blocked_consumer = cluster.spawn_cli(&["consume", STREAM, "--region", "eu", "--limit", "3"]);
-    let member = cluster.spawn_cli(&["consume", STREAM, "--region", "eu", "--limit", "3", "--group", "billing"]);
+    let member =
+        cluster.spawn_cli(&["consume", STREAM, "--region", "eu", "--limit", "3", "--group", "billing"]);
     wait_until("the group exists", TIMEOUT, || {
         let output = cluster.cli(&["group", "describe", STREAM, "billing", "--region", "eu"]);
         if output.code == Some(0) { Ok(()) } else { Err(output.stderr) }

@@ -8,10 +8,10 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use meridian_chaos::{RunningCommand, CommandOutput, TestCluster, free_ports, get, meridian, wait_until};
+use meridian_chaos::{CommandOutput, RunningCommand, TestCluster, free_ports, get, meridian, wait_until};
 use meridian_sdk::v1::cluster_service_client::ClusterServiceClient;
 use meridian_sdk::v1::event_service_client::EventServiceClient;
-use meridian_sdk::v1::publish_batches_response::Result as Answer;
+use meridian_sdk::v1::publish_batches_response::Result as BatchOutcome;
 use meridian_sdk::v1::subscribe_request::Request;
 use meridian_sdk::v1::subscribe_response::Response;
 use meridian_sdk::v1::{self, subscribe_start::From};
@@ -46,8 +46,10 @@ fn unpack(archive: &Path, target_dir: &Path) {
 
 /// Configures every node to check retention frequently and free space immediately.
 fn enable_fast_retention(cluster_dir: &Path) {
-    let files =
-        std::fs::read_dir(cluster_dir).expect("a folder").flatten().map(|entry| entry.path().join("node.toml"));
+    let files = std::fs::read_dir(cluster_dir)
+        .expect("a folder")
+        .flatten()
+        .map(|entry| entry.path().join("node.toml"));
     for file in files.filter(|file| file.exists()) {
         let text = std::fs::read_to_string(&file).expect("node.toml is readable");
         let mut table: toml::Table = text.parse().expect("node.toml is valid TOML");
@@ -97,7 +99,12 @@ async fn resend_last_batches(endpoint: String, stream: &str, region: u32) {
     let mut responses = client.subscribe(start).await.expect("the subscription starts").into_inner();
     let mut last = BTreeMap::new();
     loop {
-        match responses.message().await.expect("the subscription stays open").and_then(|response| response.response) {
+        match responses
+            .message()
+            .await
+            .expect("the subscription stays open")
+            .and_then(|response| response.response)
+        {
             Some(Response::Batch(batch)) => {
                 let lane = batch.lane.expect("a batch has a lane");
                 if lane.origin.is_some_and(|origin| origin.region == region) {
@@ -117,12 +124,14 @@ async fn resend_last_batches(endpoint: String, stream: &str, region: u32) {
         batch: batch.batch,
         ..v1::PublishBatchesRequest::default()
     });
-    let mut responses = client.publish_batches(tokio_stream::iter(retries)).await.expect("taken").into_inner();
+    let mut responses =
+        client.publish_batches(tokio_stream::iter(retries)).await.expect("taken").into_inner();
     for _ in 0..last.len() {
-        let response = responses.message().await.expect("the call stays open").expect("every batch gets a response");
+        let response =
+            responses.message().await.expect("the call stays open").expect("every batch gets a response");
         let stored = &last[&(response.request_id as u32)];
         match response.result {
-            Some(Answer::Published(published)) => {
+            Some(BatchOutcome::Published(published)) => {
                 let offset = published.first.expect("a place").offset;
                 assert_eq!((published.duplicate, offset), (true, stored.base_offset), "{stored:?}");
             }
@@ -142,8 +151,7 @@ fn wait_for_index_format(cluster: &TestCluster, format: u32) {
     for region in cluster.regions() {
         let dir = cluster.node_dir(&region).to_str().expect("a path in UTF-8");
         wait_until(&format!("the index of {region} is of format {format}"), TIMEOUT, || {
-            let output =
-                Command::new(meridian()).args(["disk", "inspect", "--data", dir, "--json"]).output();
+            let output = Command::new(meridian()).args(["disk", "inspect", "--data", dir, "--json"]).output();
             let output = output.expect("the binary can be started");
             match serde_json::from_slice::<Value>(&output.stdout) {
                 Ok(report) if report["index_format"] == format => Ok(()),
@@ -242,7 +250,9 @@ fn start_all(cluster: &mut TestCluster) {
 
 /// Compares the events that every archive holds, changes the cluster, and restarts it. Returns the address of a Kafka listener in us.
 fn check_events_and_continue(cluster: &mut TestCluster) -> String {
-    let read_recorded = |name: String| std::fs::read_to_string(cluster.path("read").join(name)).expect("the archive has the file");
+    let read_recorded = |name: String| {
+        std::fs::read_to_string(cluster.path("read").join(name)).expect("the archive has the file")
+    };
     let stored = STREAMS.map(|stream| events(&read_recorded(format!("{stream}.ndjson"))));
     for (stream, stored) in STREAMS.into_iter().zip(&stored) {
         assert_eq!(cluster.wait_converged(stream, TIMEOUT).events, stored.len() as u64);
@@ -362,7 +372,11 @@ fn features_of_level_13_wait_for_a_node_of_release_0_2_0() {
     let _ = run("stream trim jobs --before now --yes --region us").ok();
     let redriven = wait_until("the redrive meets the letter", TIMEOUT, || {
         let response: Value = run("queue redrive jobs workers --region us --json").ok().json();
-        if response["redriven"] == 0 && response["gone"] == 0 { Err(response.to_string()) } else { Ok(response) }
+        if response["redriven"] == 0 && response["gone"] == 0 {
+            Err(response.to_string())
+        } else {
+            Ok(response)
+        }
     });
     assert_eq!([&redriven["redriven"], &redriven["gone"]], [0, 1]);
 }

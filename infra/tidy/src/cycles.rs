@@ -15,12 +15,12 @@ pub const KNOWN_CYCLES: &[&str] = &[
     "benches/src/kafka/settings",
     "benches/src/measure",
     "benches/src/recovery",
-    "chaos/live/src/alone",
+    "chaos/live/src/host_lock",
     "chaos/live/src/net",
     "chaos/live/src/wan",
-    "chaos/live/src/world",
+    "chaos/live/src/cluster",
     "chaos/sim/src/run",
-    "chaos/sim/src/world",
+    "chaos/sim/src/cluster",
     "services/sdk/rust/src/admin",
     "services/sdk/rust/src/client",
     "services/sdk/rust/src/consumer",
@@ -28,7 +28,7 @@ pub const KNOWN_CYCLES: &[&str] = &[
     "services/sdk/rust/src/publisher/core",
     "services/sdk/rust/src/publisher/partition",
     "services/sdk/rust/src/publisher/receipt",
-    "services/sdk/rust/src/trouble",
+    "services/sdk/rust/src/node_errors",
     "services/log/storage/src/identity",
     "services/log/storage/src/round",
     "services/log/storage/src/volume",
@@ -61,7 +61,8 @@ pub fn find_cycles(dir: &str, sources: &BTreeMap<String, String>) -> Result<Vec<
         }
         for modules in cyclic_components(imports_by_pair.keys()) {
             let is_in_cycle = |(from, to): &(String, String)| modules.contains(from) && modules.contains(to);
-            let imports = imports_by_pair.iter().filter(|(pair, _)| is_in_cycle(pair)).flat_map(|(_, imports)| imports);
+            let imports =
+                imports_by_pair.iter().filter(|(pair, _)| is_in_cycle(pair)).flat_map(|(_, imports)| imports);
             cycles.push(Cycle { imports: imports.cloned().collect(), modules });
         }
     }
@@ -108,7 +109,7 @@ pub fn check_cycles(cycles: &[Cycle], known: &[&str]) -> Vec<Violation> {
     }
     let is_still_cyclic = |module: &str| cycles.iter().any(|cycle| cycle.modules.contains(module));
     for module in known.iter().filter(|module| !is_still_cyclic(module)) {
-        let message = "is in no circle any more: take it off KNOWN in infra/tidy/src/circles.rs".to_owned();
+        let message = "is in no circle any more: take it off KNOWN in infra/tidy/src/cycles.rs".to_owned();
         violations.push(Violation { location: (*module).to_owned(), message });
     }
     violations

@@ -24,7 +24,11 @@ const FORBIDDEN_IN_PURE_CRATES: &[&str] =
 pub const LAYER_RULES: &[LayerRule] = &[
     LayerRule { name: "meridian-types", may_import: &[], forbidden: FORBIDDEN_IN_PURE_CRATES },
     LayerRule { name: "meridian-files", may_import: &[], forbidden: FORBIDDEN_IN_PURE_CRATES },
-    LayerRule { name: "meridian-access", may_import: &["meridian-types", "meridian-wire"], forbidden: FORBIDDEN_IN_PURE_CRATES },
+    LayerRule {
+        name: "meridian-access",
+        may_import: &["meridian-types", "meridian-wire"],
+        forbidden: FORBIDDEN_IN_PURE_CRATES,
+    },
     LayerRule { name: "meridian-console", may_import: &[], forbidden: FORBIDDEN_IN_PURE_CRATES },
     LayerRule {
         name: "meridian-tls",
@@ -34,7 +38,17 @@ pub const LAYER_RULES: &[LayerRule] = &[
     LayerRule {
         name: "meridian-batch",
         may_import: &["meridian-types"],
-        forbidden: &["tokio", "tokio-stream", "tonic", "hyper-util", "axum", "tower", "rocksdb", "prost", "nix"],
+        forbidden: &[
+            "tokio",
+            "tokio-stream",
+            "tonic",
+            "hyper-util",
+            "axum",
+            "tower",
+            "rocksdb",
+            "prost",
+            "nix",
+        ],
     },
     LayerRule {
         name: "meridian-wire",
@@ -80,8 +94,16 @@ pub const LAYER_RULES: &[LayerRule] = &[
         may_import: &["meridian-types", "meridian-batch", "meridian-wire", "meridian-storage"],
         forbidden: &["tokio", "rocksdb", "openraft", "tonic"],
     },
-    LayerRule { name: "meridian-quota", may_import: &["meridian-types"], forbidden: FORBIDDEN_IN_PURE_CRATES },
-    LayerRule { name: "meridian-rating", may_import: &["meridian-types"], forbidden: FORBIDDEN_IN_PURE_CRATES },
+    LayerRule {
+        name: "meridian-quota",
+        may_import: &["meridian-types"],
+        forbidden: FORBIDDEN_IN_PURE_CRATES,
+    },
+    LayerRule {
+        name: "meridian-rating",
+        may_import: &["meridian-types"],
+        forbidden: FORBIDDEN_IN_PURE_CRATES,
+    },
     LayerRule {
         name: "meridian-ledger",
         may_import: &["meridian-types", "meridian-wire", "meridian-rating"],
@@ -480,7 +502,8 @@ const UNSHIPPED: [&str; 2] = ["meridian-chaos-live", "meridian-sim"];
 pub fn check_layers(manifest: &Manifest) -> Vec<Violation> {
     let mut violations = Vec::new();
     for package in &manifest.packages {
-        let mut report = |message: String| violations.push(Violation { location: package.name.clone(), message });
+        let mut report =
+            |message: String| violations.push(Violation { location: package.name.clone(), message });
         let Some(rule) = LAYER_RULES.iter().find(|rule| rule.name == package.name) else {
             report("has no rule: give it one in infra/tidy/src/layers.rs".to_owned());
             continue;

@@ -183,7 +183,10 @@ pub(crate) fn is_separator(tokens: &[TokenTree]) -> bool {
 
 /// Expands a use tree such as `a::{b, c::d as e}`. Returns each path with its local name, and the number of tokens
 /// consumed.
-pub(crate) fn expand_use_tree(tokens: &[TokenTree], prefix: &[String]) -> (Vec<(Vec<String>, String)>, usize) {
+pub(crate) fn expand_use_tree(
+    tokens: &[TokenTree],
+    prefix: &[String],
+) -> (Vec<(Vec<String>, String)>, usize) {
     let (mut path, mut pos) = (prefix.to_vec(), 0);
     loop {
         match tokens.get(pos) {

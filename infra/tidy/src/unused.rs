@@ -7,7 +7,7 @@ use proc_macro2::{TokenStream, TokenTree};
 
 use crate::Violation;
 use crate::manifest::{HACK, Manifest};
-use crate::modules::{is_separator, expand_use_tree};
+use crate::modules::{expand_use_tree, is_separator};
 
 /// Dependencies that only generated code names, as (crate, dependency).
 const USED_BY_GENERATED_CODE: &[(&str, &str)] = &[("meridian-wire", "prost-types")];
@@ -17,7 +17,10 @@ const USED_BY_GENERATED_CODE: &[(&str, &str)] = &[("meridian-wire", "prost-types
 ///
 /// # Errors
 /// A file cannot be tokenised, or a crate is outside the workspace root.
-pub fn check_unused(manifest: &Manifest, sources: &BTreeMap<String, String>) -> Result<Vec<Violation>, String> {
+pub fn check_unused(
+    manifest: &Manifest,
+    sources: &BTreeMap<String, String>,
+) -> Result<Vec<Violation>, String> {
     let mut violations = Vec::new();
     for package in manifest.packages.iter().filter(|package| package.name != HACK) {
         let file = package.manifest_path.strip_prefix(&manifest.workspace_root);
@@ -82,8 +85,7 @@ fn path_roots(
             for path in included {
                 let path = relative_to(file, &path);
                 // A `mod.rs` brings its whole directory.
-                prefixes
-                    .push(path.strip_suffix("/mod.rs").map(|dir| format!("{dir}/")).unwrap_or(path));
+                prefixes.push(path.strip_suffix("/mod.rs").map(|dir| format!("{dir}/")).unwrap_or(path));
             }
         }
     }

@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use meridian_tidy::{
-    Violation, PURE_CORES, FeatureTree, KNOWN_CYCLES, Manifest, LAYER_RULES, check_cycles, check_features, check_hack_dependents,
-    check_layers, check_sizes, check_source, check_unused, check_workspace_dependencies, cycles,
+    FeatureTree, KNOWN_CYCLES, LAYER_RULES, Manifest, PURE_CORES, Violation, check_cycles, check_features,
+    check_hack_dependents, check_layers, check_sizes, check_source, check_unused,
+    check_workspace_dependencies, find_cycles,
 };
 
 /// Returns the repository root, relative to the crate directory in which Cargo runs tests. A compile-time path could
@@ -102,7 +103,8 @@ fn sources() -> BTreeMap<String, String> {
 
 #[test]
 fn sources_follow_file_rules() {
-    let violations: Vec<Violation> = sources().iter().flat_map(|(name, text)| check_source(name, text)).collect();
+    let violations: Vec<Violation> =
+        sources().iter().flat_map(|(name, text)| check_source(name, text)).collect();
     assert_no_violations(&violations);
 }
 
@@ -119,7 +121,9 @@ fn crates() -> BTreeMap<String, BTreeMap<String, String>> {
 
 #[test]
 fn crates_and_types_stay_within_their_size_limits() {
-    assert_no_violations(&crates().iter().flat_map(|(dir, files)| check_sizes(dir, files)).collect::<Vec<_>>());
+    assert_no_violations(
+        &crates().iter().flat_map(|(dir, files)| check_sizes(dir, files)).collect::<Vec<_>>(),
+    );
 }
 
 #[test]

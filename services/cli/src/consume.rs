@@ -1,8 +1,8 @@
 //! Implements `meridian consume`, which reads the events of all regions from one region.
 
-mod open_transactions;
-mod member;
 mod idle_timeout;
+mod member;
+mod open_transactions;
 
 use std::collections::HashMap;
 use std::io::{self, BufWriter, StdoutLock, Write as _};
@@ -16,9 +16,9 @@ use meridian_sdk::{
     Admin, Client, ConsumeError, ConsumedEvent, ConsumerOptions, Gap, Item, Reason, StartFrom,
 };
 use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::suggest::{self, HasReason as _};
 use meridian_terminal::signals::Signals;
-use meridian_terminal::{human, timestamp, output};
+use meridian_terminal::suggest::{self, HasReason as _};
+use meridian_terminal::{human, output, timestamp};
 use meridian_types::{Cursor, Lane, Offset, RegionId, StreamId, Timestamp};
 
 use crate::scope::Scope;
@@ -140,9 +140,15 @@ pub async fn run(args: Args) -> Outcome {
     let mut printer = Printer::new(client.clone(), args.with_metadata).await?;
     let signals = Signals::listen()?;
     let stalls = consumer.stalled_transactions();
-    let reading = Box::pin(read(&args, end.as_ref().map(EndOffsets::new), &mut consumer, &mut printer, &signals));
-    let result =
-        open_transactions::with_reporting(&client, &args.stream, end.as_ref(), reporting_stalls(stalls, reading)).await;
+    let reading =
+        Box::pin(read(&args, end.as_ref().map(EndOffsets::new), &mut consumer, &mut printer, &signals));
+    let result = open_transactions::with_reporting(
+        &client,
+        &args.stream,
+        end.as_ref(),
+        reporting_stalls(stalls, reading),
+    )
+    .await;
     let outcome = match result {
         Err(ReadError::Consume(error)) => Err(explain_error(&printer.client.admin(), &args, error).await),
         Err(ReadError::Other(failure)) => Err(failure),
@@ -316,8 +322,14 @@ struct Printer {
 impl Printer {
     async fn new(client: Client, with_metadata: bool) -> Result<Self, Failure> {
         let out = BufWriter::with_capacity(OUTPUT_BUFFER_BYTES, io::stdout().lock());
-        let mut printer =
-            Self { client, with_metadata, regions: RegionNames::new(), out, written_cursor: None, write_failed: false };
+        let mut printer = Self {
+            client,
+            with_metadata,
+            regions: RegionNames::new(),
+            out,
+            written_cursor: None,
+            write_failed: false,
+        };
         if with_metadata {
             printer.refresh_regions().await?;
         }
@@ -347,7 +359,8 @@ impl Printer {
             self.resolve_region(event.lane.origin.region).await?;
             let mut row = EventRow::new(event, &self.regions);
             row.may_be_repeated = may_be_repeated;
-            serde_json::to_writer(&mut self.out, &row).map_err(|error| output::write_failure(error.into()))?;
+            serde_json::to_writer(&mut self.out, &row)
+                .map_err(|error| output::write_failure(error.into()))?;
         } else {
             self.out.write_all(event.value.as_deref().unwrap_or_default()).map_err(output::write_failure)?;
         }
@@ -414,10 +427,16 @@ mod tests {
         assert!(advice(9).unwrap().contains("belongs to stream flights and is valid only for that stream"));
         let deleted = advice(4).unwrap();
         assert!(
-            deleted.contains("(id 4)") && deleted.contains("has id 7") && deleted.contains("pass --from with start"),
+            deleted.contains("(id 4)")
+                && deleted.contains("has id 7")
+                && deleted.contains("pass --from with start"),
             "{deleted}"
         );
-        assert_eq!(cursor_mismatch_advice(&Cursor::start(StreamId(9)), "order", &streams), None, "there is no such stream");
+        assert_eq!(
+            cursor_mismatch_advice(&Cursor::start(StreamId(9)), "order", &streams),
+            None,
+            "there is no such stream"
+        );
     }
 
     #[test]

@@ -222,15 +222,17 @@ fn is_current_context(current: &CurrentContext, name: &ContextName) -> bool {
 fn selection_note(current: &CurrentContext, env_override: Option<&&str>) -> Option<String> {
     match (current, env_override) {
         (Err(failure), _) => Some(format!("no current context: {}", failure.message)),
-        (Ok(None), Some(env_override)) => {
-            Some(format!("no current context: the environment variable {env_override} overrides all contexts"))
-        }
+        (Ok(None), Some(env_override)) => Some(format!(
+            "no current context: the environment variable {env_override} overrides all contexts"
+        )),
         (Ok(None), None) => Some(
             "no current context; create one with `meridian context add`, or select one with `meridian \
              context use`"
                 .to_owned(),
         ),
-        (Ok(Some(name)), Some(env_override)) => Some(format!("current context is {name}, selected by {env_override}")),
+        (Ok(Some(name)), Some(env_override)) => {
+            Some(format!("current context is {name}, selected by {env_override}"))
+        }
         (Ok(Some(_)), None) => None,
     }
 }
@@ -310,7 +312,9 @@ mod tests {
 
     #[test]
     fn list_explains_environment_override() {
-        let note_for = |current: CurrentContext, env_override: Option<&str>| selection_note(&current, env_override.as_ref()).unwrap_or_default();
+        let note_for = |current: CurrentContext, env_override: Option<&str>| {
+            selection_note(&current, env_override.as_ref()).unwrap_or_default()
+        };
         let prod = || Ok(Some("prod".parse().unwrap()));
         assert_eq!(note_for(prod(), None), "");
         assert_eq!(
@@ -319,7 +323,10 @@ mod tests {
         );
         assert!(note_for(Ok(None), None).contains("`meridian context use`"));
         assert!(note_for(Ok(None), Some("MERIDIAN_ENDPOINT")).contains("MERIDIAN_ENDPOINT overrides"));
-        assert_eq!(note_for(Err(Failure::input("no such context")), None), "no current context: no such context");
+        assert_eq!(
+            note_for(Err(Failure::input("no such context")), None),
+            "no current context: no such context"
+        );
     }
 
     #[test]
@@ -335,7 +342,8 @@ mod tests {
         plain.endpoint = vec!["https://a:1".into()];
         assert!(error_for(plain).contains("/nowhere/ca.pem"));
         assert_eq!(
-            validate(&context_from_options(endpoint_options("https://a:1"), Context::default()).unwrap()).map_err(|f| f.message),
+            validate(&context_from_options(endpoint_options("https://a:1"), Context::default()).unwrap())
+                .map_err(|f| f.message),
             Ok(())
         );
     }

@@ -9,7 +9,7 @@ use meridian_connect::target::Target;
 use meridian_sdk::v1::{Deletion, StrayEvents};
 use meridian_sdk::{Admin, ConsumerOptions, Event, Item, Publisher, PublisherOptions};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::{human, suggest, output};
+use meridian_terminal::{human, output, suggest};
 use meridian_types::{Lane, Offset, StreamId};
 use serde::Serialize;
 
@@ -174,7 +174,12 @@ pub async fn recover(args: Recover) -> Outcome {
 }
 
 /// Waits until all published events are stored, then records them as settled.
-async fn checkpoint(admin: &Admin, id: StreamId, publisher: &Publisher, progress: &mut RecoveryProgress) -> Result<(), Failure> {
+async fn checkpoint(
+    admin: &Admin,
+    id: StreamId,
+    publisher: &Publisher,
+    progress: &mut RecoveryProgress,
+) -> Result<(), Failure> {
     publisher.flush().await?;
     Ok(admin.settle_deletion(id, progress.take_unsettled()).await?)
 }
@@ -248,8 +253,9 @@ mod tests {
             next,
         };
         let mut progress = RecoveryProgress::new(&[stray(1, 5, 7), stray(2, 0, 9), stray(3, 4, 4)]).unwrap();
-        let accept =
-            |progress: &mut RecoveryProgress, region, offset| progress.accept(lane(region), Offset(offset), Offset(offset + 1));
+        let accept = |progress: &mut RecoveryProgress, region, offset| {
+            progress.accept(lane(region), Offset(offset), Offset(offset + 1))
+        };
         assert!(accept(&mut progress, 1, 5) && !accept(&mut progress, 4, 0) && !accept(&mut progress, 3, 4));
         assert_eq!(progress.take_unsettled().iter().map(|stray| stray.next).collect::<Vec<_>>(), [6]);
         assert_eq!(progress.take_unsettled(), []);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use meridian_connect::target::Target;
-use meridian_dev::{DevError, DevOptions, Launcher, NodeError, LocalCluster};
+use meridian_dev::{DevError, DevOptions, Launcher, LocalCluster, NodeError};
 use meridian_node::config::{LogFormat, LogSection, WanTable};
 use meridian_node::{abort_on_panic, log, serve as serve_node};
 use meridian_terminal::exit::{Exit, Failure, Outcome};

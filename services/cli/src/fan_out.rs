@@ -41,8 +41,11 @@ pub async fn query_regions<'a, T, F: Future<Output = Result<T, SdkError>>>(
     straggler_timeout: Duration,
     query: impl Fn(&'a RegionClient) -> F,
 ) -> Result<RegionResponses<'a, T>, (&'a RegionClient, SdkError)> {
-    let (mut result, mut last_error) = (RegionResponses { responses: Vec::new(), unreachable: Vec::new() }, None);
-    for (region, response) in regions.iter().zip(collect_responses(regions.iter().map(query), straggler_timeout).await) {
+    let (mut result, mut last_error) =
+        (RegionResponses { responses: Vec::new(), unreachable: Vec::new() }, None);
+    for (region, response) in
+        regions.iter().zip(collect_responses(regions.iter().map(query), straggler_timeout).await)
+    {
         match response {
             Some(Ok(response)) => result.responses.push((region, response)),
             Some(Err(error @ SdkError::Refused(_))) => return Err((region, error)),
@@ -94,7 +97,8 @@ mod tests {
         let requests = [after(30, Err(())), after(3, Ok(1)), after(4, Ok(2))];
         let results = collect_responses(requests.into_iter(), STRAGGLER_TIMEOUT).await;
         assert_eq!((results, start.elapsed().as_secs()), (vec![None, Some(Ok(1)), Some(Ok(2))], 5));
-        let results = collect_responses([after(3, Err(())), after(9, Ok(1))].into_iter(), STRAGGLER_TIMEOUT).await;
+        let results =
+            collect_responses([after(3, Err(())), after(9, Ok(1))].into_iter(), STRAGGLER_TIMEOUT).await;
         assert_eq!(results, [Some(Err(())), Some(Ok(1))], "what went wrong is no answer");
     }
 }

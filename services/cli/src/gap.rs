@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 use meridian_connect::target::Target;
 use meridian_sdk::v1::RegionGap;
 use meridian_terminal::exit::{Exit, Outcome};
-use meridian_terminal::{human, timestamp, suggest, output};
+use meridian_terminal::{human, output, suggest, timestamp};
 use serde::Serialize;
 
 use crate::fan_out::{STRAGGLER_TIMEOUT, query_regions, selected_regions};
@@ -127,12 +127,17 @@ pub async fn run(command: Command) -> Outcome {
 
 fn page(rows: &[GapRow]) -> output::Page {
     let mut page = output::Page::default();
-    let mut line =
-        |region: &str, stream: &str, partition: &str, origin: &str, offsets: &str, since: &str, reason: &str| {
-            page.line(format_args!(
-                "{region:<10} {stream:<24} {partition:>9}  {origin:<10} {offsets:>25}  {since:<20}  {reason}"
-            ));
-        };
+    let mut line = |region: &str,
+                    stream: &str,
+                    partition: &str,
+                    origin: &str,
+                    offsets: &str,
+                    since: &str,
+                    reason: &str| {
+        page.line(format_args!(
+            "{region:<10} {stream:<24} {partition:>9}  {origin:<10} {offsets:>25}  {since:<20}  {reason}"
+        ));
+    };
     line("REGION", "STREAM", "PARTITION", "ORIGIN", "MISSING", "SINCE", "REASON");
     for row in rows {
         let offsets = match row.events {

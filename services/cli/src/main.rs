@@ -3,7 +3,6 @@
 //! Requested output goes to stdout and everything else to stderr, and exit codes are meaningful. Server crates may only
 //! be used through `node`, for `serve` and `dev`.
 
-mod fan_out;
 mod backup;
 mod commands;
 mod completions;
@@ -14,6 +13,7 @@ mod deletions;
 mod demo;
 mod dev;
 mod export;
+mod fan_out;
 mod format;
 mod gap;
 mod group;
@@ -30,8 +30,8 @@ mod region_names;
 mod retention;
 mod scope;
 mod serve;
-mod shard_wait;
 mod shard;
+mod shard_wait;
 mod stream;
 mod support_bundle;
 mod top;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use futures::future::join_all;
-use meridian_connect::names::{NodeNames, NodeArg};
+use meridian_connect::names::{NodeArg, NodeNames};
 use meridian_connect::target::{ClusterTarget, ResolvedNode, Target};
 use meridian_node::config::NodeConfig;
 use meridian_node::data_dir;
@@ -175,7 +175,8 @@ pub async fn run(command: Command) -> Outcome {
         Command::Drain(args) => drain(args).await,
         Command::RebuildIndex(args) => rebuild_index(&args.config),
         Command::Remove(args) => {
-            let ResolvedNode { id, region, names } = args.target.resolve_node(&args.node, args.timeout).await?;
+            let ResolvedNode { id, region, names } =
+                args.target.resolve_node(&args.node, args.timeout).await?;
             region.admin.remove_node(id).await?;
             eprintln!(
                 "removed node {} from region {}; stop its process and delete its data directory",
@@ -272,7 +273,11 @@ fn rebuild_index(file: &Path) -> Outcome {
     let input_error = |error: &dyn std::error::Error| Failure::input(error.to_string());
     let config = NodeConfig::load(file).map_err(|error| input_error(&error))?;
     let had_index = data_dir::DataDir::open(&config).and_then(|folder| folder.discard_index());
-    let summary = if had_index.map_err(|error| input_error(&error))? { "deleted the index" } else { "there is no index" };
+    let summary = if had_index.map_err(|error| input_error(&error))? {
+        "deleted the index"
+    } else {
+        "there is no index"
+    };
     eprintln!(
         "{summary}; start node {} to rebuild the index (the rebuild reads the whole volume)",
         config.node.id
@@ -468,7 +473,9 @@ mod tests {
                  [listen]\nclient = \"0.0.0.0:9\"\ninsecure_non_loopback = true\n"
             )
         };
-        let seeds_for = |extra_nodes: &str| seed_endpoints(&NodeConfig::parse(Path::new("node.toml"), &file(extra_nodes)).unwrap());
+        let seeds_for = |extra_nodes: &str| {
+            seed_endpoints(&NodeConfig::parse(Path::new("node.toml"), &file(extra_nodes)).unwrap())
+        };
         assert_eq!(seeds_for(""), ["http://127.0.0.1:9"]);
         let other =
             r#"{ id = 2, region = "us", peer = "http://b.example:1", client = "http://b.example:2" },"#;
@@ -501,7 +508,8 @@ mod tests {
         };
         let status = |shards: &[Shard]| drain_status(NodeId(2), "us-2 (2)", shards);
         let waiting = |text: &str| WaitStatus::Waiting(text.to_owned());
-        let all_shards = [shard(&[1, 2], None, true), shard(&[1], Some(2), false), shard(&[1, 3], None, false)];
+        let all_shards =
+            [shard(&[1, 2], None, true), shard(&[1], Some(2), false), shard(&[1, 3], None, false)];
         assert_eq!(status(&all_shards), waiting("2 replicas left on node us-2 (2)"));
         assert_eq!(status(&[shard(&[1, 3], None, true)]), waiting("1 shard still changing replicas"));
         assert_eq!(status(&all_shards[2..]), WaitStatus::Settled);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use meridian_connect::target::Target;
-use meridian_node::world::{RegionReport, RegionStatusParts, merge_lag_reports, view};
+use meridian_node::world::{RegionReport, RegionStatusParts, build_overview, merge_lag_reports};
 use meridian_sdk::v1::{GetWorldResponse, Region, WorldRegion};
 use meridian_sdk::{Admin, SdkError};
 use meridian_terminal::exit::{Exit, Failure, client_exit_code};
@@ -56,7 +56,8 @@ impl OverviewClient {
             return None;
         }
         let result = self.admin.world(Duration::ZERO).await;
-        self.is_unsupported = matches!(&result, Err(SdkError::Foreign { code, .. }) if code == "Unimplemented");
+        self.is_unsupported =
+            matches!(&result, Err(SdkError::Foreign { code, .. }) if code == "Unimplemented");
         (!self.is_unsupported).then_some(result)
     }
 
@@ -70,11 +71,13 @@ impl OverviewClient {
             (name.clone(), results)
         });
         let responses = join_all(requests).await;
-        let is_rejection =
-            |results: &Result<_, _>| results.as_ref().is_err_and(|error| client_exit_code(error) == Exit::Rejected);
+        let is_rejection = |results: &Result<_, _>| {
+            results.as_ref().is_err_and(|error| client_exit_code(error) == Exit::Rejected)
+        };
         let is_rejected = responses.iter().any(|(_, results)| results.iter().any(is_rejection));
         let statuses = responses.into_iter().map(|(name, results)| {
-            let results = results.into_iter().map(|results| results.map_err(|error| error.to_string())).collect();
+            let results =
+                results.into_iter().map(|results| results.map_err(|error| error.to_string())).collect();
             let row = WorldRegion { name: name.clone(), ..WorldRegion::default() };
             match merge_lag_reports(results) {
                 Ok(lag) => {

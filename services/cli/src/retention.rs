@@ -9,12 +9,12 @@ use meridian_sdk::v1::get_retention_request::WhatIf;
 use meridian_sdk::v1::{GetRetentionResponse, KeptLane, StreamSettings};
 use meridian_sdk::{Admin, SdkError};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::{human, timestamp, suggest, output, prompt};
+use meridian_terminal::{human, output, prompt, suggest, timestamp};
 use meridian_types::{Cursor, Lane, Offset, StreamId, Timestamp, writer_name};
 use serde::Serialize;
 
-use crate::fan_out::{STRAGGLER_TIMEOUT, query_regions, selected_regions};
 use crate::consume;
+use crate::fan_out::{STRAGGLER_TIMEOUT, query_regions, selected_regions};
 
 /// The value that means "no limit" in a region's retention override. Users write `forever` or `all`.
 const UNLIMITED: u64 = u64::MAX;
@@ -89,7 +89,11 @@ fn parse_size(text: &str) -> Result<u64, String> {
     }
 }
 
-fn parse_limit(text: &str, unlimited_word: &str, parse: fn(&str) -> Result<u64, String>) -> Result<u64, String> {
+fn parse_limit(
+    text: &str,
+    unlimited_word: &str,
+    parse: fn(&str) -> Result<u64, String>,
+) -> Result<u64, String> {
     if text == unlimited_word { Ok(UNLIMITED) } else { parse(text) }
 }
 
@@ -102,9 +106,9 @@ fn parse_region_limit(
         Some((region, limit)) if !region.is_empty() => {
             Ok((region.to_owned(), self::parse_limit(limit, unlimited_word, parse)?))
         }
-        _ => {
-            Err(format!("missing region in {text:?}: expected REGION=TIME, REGION=SIZE or REGION={unlimited_word}"))
-        }
+        _ => Err(format!(
+            "missing region in {text:?}: expected REGION=TIME, REGION=SIZE or REGION={unlimited_word}"
+        )),
     }
 }
 
@@ -130,8 +134,9 @@ pub fn to_options(settings: &StreamSettings) -> String {
     options.extend(settings.retention_bytes.map(|bytes| format!("--retention-bytes {}", size(bytes))));
     for (region, overrides) in settings.region_retention.iter().collect::<BTreeMap<_, _>>() {
         options.extend(overrides.retention_ms.map(|ms| format!("--region-retention {region}={}", age(ms))));
-        let bytes =
-            overrides.retention_bytes.map(|bytes| format!("--region-retention-bytes {region}={}", size(bytes)));
+        let bytes = overrides
+            .retention_bytes
+            .map(|bytes| format!("--region-retention-bytes {region}={}", size(bytes)));
         options.extend(bytes);
     }
     options.join(" ")
@@ -152,7 +157,8 @@ async fn query_retention(
     what_if: Option<&WhatIf>,
     others_timeout: Duration,
 ) -> Result<RegionResponses, Failure> {
-    let collected = query_regions(regions, others_timeout, |region| region.admin.retention(stream, what_if.cloned()));
+    let collected =
+        query_regions(regions, others_timeout, |region| region.admin.retention(stream, what_if.cloned()));
     let collected = match collected.await {
         Ok(collected) => collected,
         Err((region, error @ SdkError::Refused(_))) => {
@@ -164,7 +170,10 @@ async fn query_retention(
         eprintln!("meridian: region {region} is unreachable; its events are not included");
     }
     let responses = collected.responses.into_iter().map(|(_, response)| response).collect();
-    Ok(RegionResponses { responses, unreachable: collected.unreachable.into_iter().map(str::to_owned).collect() })
+    Ok(RegionResponses {
+        responses,
+        unreachable: collected.unreachable.into_iter().map(str::to_owned).collect(),
+    })
 }
 
 fn expiring_events(lane: &KeptLane) -> u64 {
@@ -348,7 +357,9 @@ fn check_cursor_in_range(cursor: &Cursor, responses: &[GetRetentionResponse]) ->
 /// where a time falls.
 fn trim_cursor(responses: &[GetRetentionResponse]) -> Result<Cursor, Failure> {
     let mut cursor = Cursor::start(StreamId(responses.first().map_or(0, |response| response.stream_id)));
-    for retained in responses.iter().flat_map(|response| &response.lanes).filter(|retained| expiring_events(retained) > 0) {
+    for retained in
+        responses.iter().flat_map(|response| &response.lanes).filter(|retained| expiring_events(retained) > 0)
+    {
         let lane = lane_of(retained)?;
         cursor.advance(lane.origin, lane.partition, Offset(retained.kept_from));
     }
@@ -420,7 +431,8 @@ impl RegionRow {
         }
         let row = |retained: &KeptLane| {
             let lane = lane_of(retained)?;
-            let current = latest_incarnations.get(retained.origin_region.as_str()).copied().unwrap_or_default();
+            let current =
+                latest_incarnations.get(retained.origin_region.as_str()).copied().unwrap_or_default();
             Ok(LaneRow {
                 partition: lane.partition.0,
                 origin: writer_name(&retained.origin_region, lane.origin.incarnation.0, current),
@@ -538,7 +550,9 @@ mod tests {
     #[test]
     fn trim_accepts_past_time_or_cursor() {
         let cursor = Cursor::start(StreamId(7));
-        assert!(matches!(parse_trim_point(&cursor.to_string()), Ok(TrimPoint::Cursor(read)) if read == cursor));
+        assert!(
+            matches!(parse_trim_point(&cursor.to_string()), Ok(TrimPoint::Cursor(read)) if read == cursor)
+        );
         for time in ["now", "-30d", "2024-03-04"] {
             assert!(matches!(parse_trim_point(time), Ok(TrimPoint::Time(_))), "{time}");
         }
@@ -564,7 +578,10 @@ mod tests {
         for bad in ["eu", "=1d", "eu=", "eu=0s", "eu=59s", "eu=1", "eu=all"] {
             assert!(parse_region_limit(bad, FOREVER, parse_age).is_err(), "{bad}");
         }
-        let unlimited = RetentionArgs { retention: Some(parse_limit("forever", FOREVER, parse_age).unwrap()), ..RetentionArgs::default() };
+        let unlimited = RetentionArgs {
+            retention: Some(parse_limit("forever", FOREVER, parse_age).unwrap()),
+            ..RetentionArgs::default()
+        };
         unlimited.apply_to(&mut settings);
         assert_eq!((settings.retention_ms, settings.retention_bytes), (None, Some(5)));
         assert!(parse_age("0s").unwrap_err().contains("minimum retention is 1m"));
@@ -601,7 +618,8 @@ mod tests {
             lane(Some(3), 1, &["eu", "ap"]).describe_expiry(&both, 5),
             "now: 1 event, not yet mirrored by eu and ap"
         );
-        let held = |unread_by| LaneRow { held: true, ..lane(Some(3), 12, unread_by) }.describe_expiry(&both, 5);
+        let held =
+            |unread_by| LaneRow { held: true, ..lane(Some(3), 12, unread_by) }.describe_expiry(&both, 5);
         assert_eq!(held(&["eu"]), "retained until eu has mirrored them: 12 events");
         assert_eq!(held(&["eu", "ap"]), "retained until eu and ap have mirrored them: 12 events");
         let late = LaneRow { origin: "eu".into(), ..lane(Some(3), 12, &[]) };

@@ -5,14 +5,14 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use futures::future::try_join_all;
-use meridian_connect::names::{NodeNames, NodeArg};
-use meridian_connect::target::{ResolvedNode, RegionClient, Target};
+use meridian_connect::names::{NodeArg, NodeNames};
+use meridian_connect::target::{RegionClient, ResolvedNode, Target};
 use meridian_sdk::v1::{self, GetTopologyResponse, ListShardsResponse, Shard, shard::Role};
 use meridian_sdk::{Reason, SdkError};
 use meridian_terminal::colour::Tone;
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::output::Page;
-use meridian_terminal::{human, suggest, output};
+use meridian_terminal::{human, output, suggest};
 use meridian_types::{Incarnation, NodeId, Origin, RegionId, ShardId, ShardNo, writer_name};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -108,7 +108,8 @@ async fn move_replica(args: Move) -> Outcome {
     let ResolvedNode { id: from, region, names } = args.target.resolve_node(&args.from, args.timeout).await?;
     let to = names.resolve(&args.to)?;
     let (origin, number) = &args.shard;
-    let replica_move = ReplicaMove { shard: resolve_shard(&region.admin.topology().await?, origin, *number)?, from, to };
+    let replica_move =
+        ReplicaMove { shard: resolve_shard(&region.admin.topology().await?, origin, *number)?, from, to };
     let replica = format!("region {}'s replica of shard {origin}/{number}", region.name);
     match region.admin.move_shard(replica_move.shard, from, to).await {
         Ok(()) => {}
@@ -124,7 +125,9 @@ async fn move_replica(args: Move) -> Outcome {
     }
     let (from, to) = (names.label(from.0), names.label(to.0));
     if !args.wait {
-        eprintln!("{replica} is moving from node {from} to node {to}; `meridian shard list` shows the progress");
+        eprintln!(
+            "{replica} is moving from node {from} to node {to}; `meridian shard list` shows the progress"
+        );
         return Ok(Exit::Ok);
     }
     let mut idle_since = None;
@@ -248,7 +251,8 @@ pub fn render<'a>(
     regions: impl IntoIterator<Item = (&'a GetTopologyResponse, &'a ListShardsResponse)>,
     names: &NodeNames,
 ) -> (Value, Page) {
-    let rows: Vec<ShardRow> = regions.into_iter().flat_map(|(topology, response)| shard_rows(topology, response)).collect();
+    let rows: Vec<ShardRow> =
+        regions.into_iter().flat_map(|(topology, response)| shard_rows(topology, response)).collect();
     (json!(rows), page(&rows, names))
 }
 
@@ -295,7 +299,8 @@ fn shard_rows(topology: &GetTopologyResponse, response: &ListShardsResponse) -> 
     let mut rows: Vec<ShardRow> = response.shards.iter().map(row).collect();
     // List a region's own shards before mirrored ones.
     rows.sort_by(|a, b| {
-        let key = |row: &ShardRow| (row.origin != row.region, row.origin.clone(), row.incarnation, row.number);
+        let key =
+            |row: &ShardRow| (row.origin != row.region, row.origin.clone(), row.incarnation, row.number);
         key(a).cmp(&key(b))
     });
     rows
@@ -387,7 +392,8 @@ mod tests {
         for bad in ["", "us", "us/", "/3", "us/-1", "us/x", "us/70000"] {
             assert!(parse_shard(bad).is_err(), "{bad:?}");
         }
-        for (origin, expected) in [("us", "r2.2/3"), ("r2.2", "r2.2/3"), ("us@1", "r2.1/3"), ("r1.1", "r1.1/3")]
+        for (origin, expected) in
+            [("us", "r2.2/3"), ("r2.2", "r2.2/3"), ("us@1", "r2.1/3"), ("r1.1", "r1.1/3")]
         {
             assert_eq!(resolve_shard(&topology(), origin, 3).unwrap().to_string(), expected);
         }
@@ -418,7 +424,11 @@ mod tests {
 
     #[test]
     fn move_completes_when_replica_set_settles() {
-        let replica_move = ReplicaMove { shard: resolve_shard(&topology(), "us", 3).unwrap(), from: NodeId(1), to: NodeId(4) };
+        let replica_move = ReplicaMove {
+            shard: resolve_shard(&topology(), "us", 3).unwrap(),
+            from: NodeId(1),
+            to: NodeId(4),
+        };
         let stage = |members: &[u32], changing| {
             let origin = Some(v1::Origin { region: 2, incarnation: 2 });
             replica_move.stage(&[Shard {

@@ -34,7 +34,9 @@ pub async fn wait(admin: &Admin, mut check: impl FnMut(&[Shard]) -> WaitStatus) 
         match check(&shards) {
             WaitStatus::Settled => return Ok(Exit::Ok),
             WaitStatus::Failed(message) => return Err(Failure { exit: Exit::Rejected, message }),
-            WaitStatus::Waiting(progress) if last_report.is_none_or(|last_report| last_report.elapsed() >= REPORT_INTERVAL) => {
+            WaitStatus::Waiting(progress)
+                if last_report.is_none_or(|last_report| last_report.elapsed() >= REPORT_INTERVAL) =>
+            {
                 eprintln!("{progress}");
                 last_report = Some(Instant::now());
             }

@@ -218,7 +218,8 @@ pub async fn run(command: Command) -> Outcome {
         Command::Create(args) => create(args).await,
         Command::Get(args) => {
             let admin = args.target.any_region(args.patience.timeout)?.admin();
-            let stream = suggest::for_stream(&admin, &args.stream, admin.get_stream(&args.stream).await).await?;
+            let stream =
+                suggest::for_stream(&admin, &args.stream, admin.get_stream(&args.stream).await).await?;
             print(&StreamRow::from(stream), args.json)
         }
         Command::List(args) => list(args).await,
@@ -292,7 +293,8 @@ async fn create(args: Create) -> Outcome {
         &admin,
     )
     .await;
-    let row = StreamRow { created: Some(response.created), ..StreamRow::from(response.stream.unwrap_or_default()) };
+    let row =
+        StreamRow { created: Some(response.created), ..StreamRow::from(response.stream.unwrap_or_default()) };
     if !args.json {
         let status = if response.created { "created" } else { "already exists with these settings:" };
         eprintln!("stream {} {status}", row.name);
@@ -337,7 +339,8 @@ async fn list(args: List) -> Outcome {
     if args.deleted {
         return deletions::list(&client.admin(), args.json).await;
     }
-    let rows: Vec<StreamRow> = client.admin().list_streams().await?.into_iter().map(StreamRow::from).collect();
+    let rows: Vec<StreamRow> =
+        client.admin().list_streams().await?.into_iter().map(StreamRow::from).collect();
     if args.json {
         output::json(&rows)?;
         return Ok(Exit::Ok);
@@ -365,7 +368,9 @@ async fn update(args: Update) -> Outcome {
         eprintln!("meridian: stream {} has no retention override for region {region}", args.stream);
     }
     let settings = apply_update(before.clone(), &args);
-    let retention_of = |source: &StreamSettings| (source.retention_ms, source.retention_bytes, source.region_retention.clone());
+    let retention_of = |source: &StreamSettings| {
+        (source.retention_ms, source.retention_bytes, source.region_retention.clone())
+    };
     if retention_of(&before) != retention_of(&settings) {
         let is_shorter = shortens_retention(&before, &settings);
         retention::confirm_settings(&args.target, &args.stream, &settings, is_shorter, args.yes).await?;
@@ -385,7 +390,10 @@ pub fn shortens_retention(before: &StreamSettings, after: &StreamSettings) -> bo
         let overrides =
             region.and_then(|region| settings.region_retention.get(region)).copied().unwrap_or_default();
         let limit = |overrides: Option<u64>, default: Option<u64>| overrides.or(default).unwrap_or(u64::MAX);
-        [limit(overrides.retention_ms, settings.retention_ms), limit(overrides.retention_bytes, settings.retention_bytes)]
+        [
+            limit(overrides.retention_ms, settings.retention_ms),
+            limit(overrides.retention_bytes, settings.retention_bytes),
+        ]
     };
     let regions = before.region_retention.keys().chain(after.region_retention.keys()).map(Some);
     regions.chain([None]).any(|region| {
@@ -534,7 +542,8 @@ mod tests {
         assert_eq!(protection("--deletion-protection=false"), Some(false));
         assert_eq!(after.labels, [("a".to_owned(), "3".to_owned())].into());
         assert_eq!((after.retention_ms, after.retention_bytes), (Some(5), Some(6)));
-        let overrides = apply_update(before.clone(), &update("--region-retention eu=1d --region-retention ap=2d"));
+        let overrides =
+            apply_update(before.clone(), &update("--region-retention eu=1d --region-retention ap=2d"));
         assert_eq!(overrides.region_retention["eu"].retention_ms, Some(86_400_000));
         let without_eu = apply_update(overrides.clone(), &update("--remove-region-retention eu"));
         assert_eq!(without_eu.region_retention.keys().collect::<Vec<_>>(), ["ap"]);

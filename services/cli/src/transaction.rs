@@ -11,7 +11,7 @@ use meridian_sdk::v1::{SkipTransactionsRequest, StalledTransaction, StreamSettin
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::output::Page;
 use meridian_terminal::table::Column::{Number, Text};
-use meridian_terminal::{human, suggest, output, prompt, table};
+use meridian_terminal::{human, output, prompt, suggest, table};
 use meridian_types::stall_setting::SKIP_STALLED_LABEL;
 use serde::Serialize;
 
@@ -145,7 +145,8 @@ pub async fn run(command: Command) -> Outcome {
 }
 
 async fn list(args: List) -> Outcome {
-    let (overview, _) = OverviewClient::new(&args.target, args.timeout, args.timeout)?.fetch_with_fallback().await?;
+    let (overview, _) =
+        OverviewClient::new(&args.target, args.timeout, args.timeout)?.fetch_with_fallback().await?;
     let mut rows = Vec::new();
     let selected = args.target.region_name();
     let regions: Vec<_> =
@@ -182,8 +183,10 @@ async fn skip(args: Skip) -> Outcome {
         };
         let response = admin.skip_transactions(&args.stream, request).await;
         let response = suggest::for_stream(admin, &args.stream, response).await?;
-        let rows =
-            response.transactions.iter().map(|transaction| TransactionRow::new(&response.region, transaction));
+        let rows = response
+            .transactions
+            .iter()
+            .map(|transaction| TransactionRow::new(&response.region, transaction));
         Ok::<Vec<_>, Failure>(rows.collect())
     };
     let empty_message = format!("stream {} has no matching stalled transaction in this region", args.stream);
@@ -196,9 +199,7 @@ async fn skip(args: Skip) -> Outcome {
             return print(&rows, args.json, &empty_message);
         }
         eprint!("{}", page(&rows).text());
-        prompt::confirm(
-            "skip these transactions? If they were committed, readers will miss their events.",
-        )?;
+        prompt::confirm("skip these transactions? If they were committed, readers will miss their events.")?;
     } else if !args.yes {
         prompt::abort_on_piped_no()?;
     }

@@ -12,7 +12,7 @@ use meridian_sdk::verify::{
 use meridian_terminal::colour::Tone;
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::read_progress::ReadProgress;
-use meridian_terminal::{human, suggest, output};
+use meridian_terminal::{human, output, suggest};
 use meridian_types::{Lane, Offset, writer_name};
 use tokio::time::Instant;
 
@@ -55,7 +55,8 @@ pub async fn run(args: Args) -> Outcome {
     read_progress.finish();
     if let Some(failure) = no_response_failure(&report) {
         if let Some(region) = regions.first().filter(|_| failure.exit == Exit::Rejected) {
-            suggest::for_stream(&region.admin, &args.stream, region.admin.get_stream(&args.stream).await).await?;
+            suggest::for_stream(&region.admin, &args.stream, region.admin.get_stream(&args.stream).await)
+                .await?;
         }
         return Err(failure);
     }
@@ -145,7 +146,8 @@ pub fn print(report: &Report) -> Result<(), Failure> {
         }
     }
     for lane in report.disagreeing() {
-        for problem in lane.copies.iter().filter_map(|copy| describe_problem(lane, &origins.name(lane), copy)) {
+        for problem in lane.copies.iter().filter_map(|copy| describe_problem(lane, &origins.name(lane), copy))
+        {
             output::line(problem)?;
         }
     }
@@ -205,7 +207,8 @@ fn retention_notes(report: &Report) -> String {
     let (mut by_region, mut retained) = (BTreeMap::<&str, u64>::new(), 0);
     for lane in &report.lanes {
         let first = lane.copies.iter().filter_map(|copy| copy.start).min().unwrap_or_default();
-        retained += lane.copies.iter().filter_map(|copy| copy.end).max().unwrap_or(first).saturating_sub(first);
+        retained +=
+            lane.copies.iter().filter_map(|copy| copy.end).max().unwrap_or(first).saturating_sub(first);
         for copy in lane.copies.iter().filter(|copy| copy.start > Some(first)) {
             *by_region.entry(copy.region.as_str()).or_default() += copy.start.unwrap_or(first) - first;
         }

@@ -38,7 +38,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .include_source_info(true)
         .include_imports(true)
         .open_files(CLIENT_PROTOS.map(|file| proto_dir.join(file)))?;
-    std::fs::write(out_dir.join("client_descriptors.bin"), client_descriptors.file_descriptor_set().encode_to_vec())?;
+    std::fs::write(
+        out_dir.join("client_descriptors.bin"),
+        client_descriptors.file_descriptor_set().encode_to_vec(),
+    )?;
 
     // Only the pool has the method options: a `FileDescriptorSet` drops extensions.
     let pool = client_descriptors.descriptor_pool();

@@ -51,7 +51,8 @@ fn find(files: &'static [File], path: &str, headers: &HeaderMap) -> Option<&'sta
     let has_dot = path.rsplit('/').next().is_some_and(|name| name.contains('.'));
     // Stream names can contain dots too, so also treat a request that accepts HTML as a page request.
     let is_page = !has_dot || header_values(headers, ACCEPT).any(|kind| kind.starts_with("text/html"));
-    by_path(path).or_else(|| by_path(INDEX_PATH).filter(|_| is_page && !path.starts_with(HASHED_ASSETS_PREFIX)))
+    by_path(path)
+        .or_else(|| by_path(INDEX_PATH).filter(|_| is_page && !path.starts_with(HASHED_ASSETS_PREFIX)))
 }
 
 fn not_found() -> Response<Bytes> {
@@ -69,8 +70,11 @@ impl File {
         let is_cached = header_values(headers, IF_NONE_MATCH).any(|tag| tag.trim_start_matches("W/") == etag);
         let body = if is_cached { &[][..] } else { gzip.unwrap_or(self.plain) };
         let mut response = Response::new(Bytes::from_static(body));
-        let cache =
-            if self.path.starts_with(HASHED_ASSETS_PREFIX) { "public, max-age=31536000, immutable" } else { "no-cache" };
+        let cache = if self.path.starts_with(HASHED_ASSETS_PREFIX) {
+            "public, max-age=31536000, immutable"
+        } else {
+            "no-cache"
+        };
         let response_headers = response.headers_mut();
         response_headers.insert(CACHE_CONTROL, HeaderValue::from_static(cache));
         response_headers.insert(VARY, HeaderValue::from_static("accept-encoding"));
@@ -129,7 +133,8 @@ mod tests {
 
     #[test]
     fn client_side_routes_fall_back_to_index() {
-        let resolve = |path, accepted| find(TEST_FILES, path, &headers(&[(ACCEPT, accepted)])).map(|file| file.path);
+        let resolve =
+            |path, accepted| find(TEST_FILES, path, &headers(&[(ACCEPT, accepted)])).map(|file| file.path);
         for path in ["/", "/index.html", "/streams/orders", "/streams/", ""] {
             assert_eq!(resolve(path, "*/*"), Some("/index.html"), "{path}");
         }
@@ -158,7 +163,8 @@ mod tests {
             assert!(header(CACHE_CONTROL).unwrap().contains("immutable"));
             // A proxy that does its own compression turns the ETag into a weak one.
             let etag = format!("\"other\", W/{}", header(ETAG).unwrap());
-            let revalidated = script.respond(&headers(&[(ACCEPT_ENCODING, accepted), (IF_NONE_MATCH, &etag)]));
+            let revalidated =
+                script.respond(&headers(&[(ACCEPT_ENCODING, accepted), (IF_NONE_MATCH, &etag)]));
             assert_eq!((revalidated.status(), revalidated.body().len()), (StatusCode::NOT_MODIFIED, 0));
             assert_eq!(revalidated.headers().get(ETAG), response_headers.get(ETAG));
         }

@@ -22,7 +22,12 @@ pub struct RequestGuard {
 impl RequestGuard {
     /// Returns the reason to reject a request before it is routed, or `None` if it is allowed. Pages reveal nothing
     /// about the node, so they are exempt from the cross-site check.
-    pub fn rejection_reason<B>(&self, request: &Request<B>, peer_ip: IpAddr, is_page: bool) -> Option<String> {
+    pub fn rejection_reason<B>(
+        &self,
+        request: &Request<B>,
+        peer_ip: IpAddr,
+        is_page: bool,
+    ) -> Option<String> {
         if !self.auth_required && !peer_ip.to_canonical().is_loopback() {
             let reason = "authentication is disabled on this node, so its console accepts only local connections: set \
              `auth.required` in node.toml, or use an SSH tunnel";
@@ -148,7 +153,9 @@ mod tests {
         let (loopback, remote) = (IpAddr::from([127, 0, 0, 1]), IpAddr::from([10, 0, 0, 9]));
         let rejection = |auth_required, host, origin, from, is_page| {
             let guard = RequestGuard { auth_required, hosts: vec!["console.example".to_owned()] };
-            guard.rejection_reason(&request(&[("host", host), ("origin", origin)]), from, is_page).unwrap_or_default()
+            guard
+                .rejection_reason(&request(&[("host", host), ("origin", origin)]), from, is_page)
+                .unwrap_or_default()
         };
         let (local, configured, evil) = ("127.0.0.1:7601", "console.example", "evil.example");
         for (requires_auth, host, origin, from, is_page, expected) in [

@@ -90,7 +90,12 @@ impl AuthorityDir {
     ///
     /// # Errors
     /// The CA has expired, the subject is invalid, or the files cannot be written.
-    pub fn issue(&self, subject: &Subject, lifetime: Duration, name: &str) -> Result<IssuedCertificate, TlsError> {
+    pub fn issue(
+        &self,
+        subject: &Subject,
+        lifetime: Duration,
+        name: &str,
+    ) -> Result<IssuedCertificate, TlsError> {
         self.issue_into(subject, lifetime, &self.dir, name, name)
     }
 
@@ -203,7 +208,9 @@ impl AuthorityDir {
         };
         let (mut found, now) = (None, SystemTime::now());
         for copy in &copies {
-            let Some((issued_name, number)) = copy.strip_suffix(".crt").and_then(|stem| stem.rsplit_once('.')) else {
+            let Some((issued_name, number)) =
+                copy.strip_suffix(".crt").and_then(|stem| stem.rsplit_once('.'))
+            else {
                 continue;
             };
             if number == serial || [&*text, &*name].contains(&issued_name) {
@@ -293,8 +300,13 @@ mod tests {
         );
 
         let copies = std::fs::read_dir(ca.issued_dir()).unwrap().map(|copy| copy.unwrap().path());
-        let mut revoked_flags = copies.map(|copy| is_revoked(&copy, &CertificateNames::from_file(&copy).unwrap()));
-        assert_eq!(revoked_flags.by_ref().filter(|revoked| *revoked).count(), 1, "whoever looks at one is told");
+        let mut revoked_flags =
+            copies.map(|copy| is_revoked(&copy, &CertificateNames::from_file(&copy).unwrap()));
+        assert_eq!(
+            revoked_flags.by_ref().filter(|revoked| *revoked).count(),
+            1,
+            "whoever looks at one is told"
+        );
 
         // Revoking by name also covers a certificate that an older release did not archive.
         std::fs::remove_dir_all(ca.issued_dir()).unwrap();

@@ -54,7 +54,7 @@ pub enum DataDirError {
         "{}: this directory contains no node data. If this is the cluster's first start, run `meridian \
          format --config {}`. If node {node} lost its disk, it must rejoin as a new node: give it a new \
          id",
-        folder.display(),
+        dir.display(),
         config.display()
     )]
     Unformatted {
@@ -64,50 +64,34 @@ pub enum DataDirError {
         node: NodeId,
     },
     /// A required subdirectory is missing.
-    #[error("{}: {part}", folder.display())]
-    Lost {
-        dir: PathBuf,
-        part: LostPart,
-    },
+    #[error("{}: {part}", dir.display())]
+    Lost { dir: PathBuf, part: LostPart },
     /// The disk identity is unreadable or does not match the configuration.
-    #[error("{}: {source}", folder.display())]
-    Identity {
-        dir: PathBuf,
-        source: IdentityError,
-    },
+    #[error("{}: {source}", dir.display())]
+    Identity { dir: PathBuf, source: IdentityError },
     /// The node was removed from its cluster.
     #[error(
         "{}: node {node} was permanently removed from its cluster; delete this directory, and use a new \
          id for a new node",
-        folder.display()
+        dir.display()
     )]
-    Removed {
-        dir: PathBuf,
-        node: NodeId,
-    },
+    Removed { dir: PathBuf, node: NodeId },
     /// The node belongs to a second bootstrap of its cluster (split brain).
     #[error(
         "{}: split brain: this node stopped because an earlier cluster with the same UUID exists. To \
          start this node anyway, stop or isolate all nodes of the earlier cluster, and delete {}",
-        folder.display(),
-        folder.join(SUPERSEDED_MARKER).display()
+        dir.display(),
+        dir.join(SUPERSEDED_MARKER).display()
     )]
-    Superseded {
-        dir: PathBuf,
-    },
+    Superseded { dir: PathBuf },
     /// The directory to be formatted is not empty.
-    #[error("{} is not empty and may contain another node's data; use an empty directory for a new node", folder.display())]
-    NotEmpty {
-        dir: PathBuf,
-    },
+    #[error("{} is not empty and may contain another node's data; use an empty directory for a new node", dir.display())]
+    NotEmpty { dir: PathBuf },
     /// The directory cannot be locked.
     #[error(transparent)]
     Lock(#[from] LockError),
-    #[error("{}: {source}", folder.display())]
-    Io {
-        dir: PathBuf,
-        source: io::Error,
-    },
+    #[error("{}: {source}", dir.display())]
+    Io { dir: PathBuf, source: io::Error },
 }
 
 /// The paths in a node's data directory.
@@ -322,8 +306,8 @@ pub fn lost_raft_groups(root: &Path, volume: &dyn Disk) -> io::Result<Vec<LostPa
 /// The directory is unformatted, has lost its volume, or belongs to another node.
 pub fn read_identity(config: &NodeConfig) -> Result<DiskIdentity, DataDirError> {
     let layout = Layout::from_config(config);
-    let found =
-        DiskIdentity::peek(&layout.volume).and_then(|found| found.check_owner(config.cluster.uuid, config.node.id));
+    let found = DiskIdentity::peek(&layout.volume)
+        .and_then(|found| found.check_owner(config.cluster.uuid, config.node.id));
     match found {
         Ok(identity) => Ok(identity),
         Err(IdentityError::NotFormatted) => Err(missing_volume_error(config, &layout)),

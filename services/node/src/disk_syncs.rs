@@ -47,7 +47,10 @@ impl Default for Period {
     fn default() -> Self {
         // Two significant digits are precise enough, and use 10 KiB.
         let latencies = Histogram::new_with_bounds(1, MAX_LATENCY_US, 2);
-        Self { latencies: latencies.unwrap_or_else(|_| unreachable!("the histogram bounds are valid")), is_probed: false }
+        Self {
+            latencies: latencies.unwrap_or_else(|_| unreachable!("the histogram bounds are valid")),
+            is_probed: false,
+        }
     }
 }
 
@@ -70,7 +73,9 @@ impl RollingSamples {
 
     fn record(&mut self, now: Instant, latency: Duration, is_probed: bool) {
         self.rotate(now);
-        self.current.latencies.saturating_record(u64::try_from(latency.as_micros()).unwrap_or(u64::MAX).max(1));
+        self.current
+            .latencies
+            .saturating_record(u64::try_from(latency.as_micros()).unwrap_or(u64::MAX).max(1));
         self.current.is_probed |= is_probed;
     }
 
@@ -153,7 +158,10 @@ mod tests {
         assert_eq!(samples.summary(minute(12)).unwrap().count, 2, "the first minute is over");
         assert_eq!(samples.summary(minute(30)), None);
         samples.record(minute(31), Duration::from_secs(3_600), false);
-        assert!(samples.summary(minute(31)).unwrap().p99_us >= MAX_LATENCY_US, "no longer than that, and not lost");
+        assert!(
+            samples.summary(minute(31)).unwrap().p99_us >= MAX_LATENCY_US,
+            "no longer than that, and not lost"
+        );
     }
 
     #[test]

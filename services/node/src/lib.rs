@@ -6,10 +6,10 @@
 pub mod certificates;
 pub mod config;
 mod connection_limit;
-mod fd_limit;
+pub mod data_dir;
 mod disk_syncs;
 mod fatal;
-pub mod data_dir;
+mod fd_limit;
 mod kafka;
 pub mod lock;
 pub mod log;

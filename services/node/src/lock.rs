@@ -11,17 +11,14 @@ use std::path::{Path, PathBuf};
 #[derive(Debug, thiserror::Error)]
 pub enum LockError {
     /// Another process holds the lock.
-    #[error("{} is in use by {holder}: stop that process first, or use another directory", folder.display())]
+    #[error("{} is in use by {holder}: stop that process first, or use another directory", dir.display())]
     InUse {
         dir: PathBuf,
         /// A description of the holder, with its process id if known.
         holder: String,
     },
-    #[error("cannot lock {}: {source}", folder.display())]
-    Io {
-        dir: PathBuf,
-        source: io::Error,
-    },
+    #[error("cannot lock {}: {source}", dir.display())]
+    Io { dir: PathBuf, source: io::Error },
 }
 
 /// Locks a directory until dropped.

@@ -33,7 +33,8 @@ pub fn init(log: &LogSection) -> Result<(), LogError> {
     // Make sure that the warning about unknown targets is not filtered out.
     let directives =
         if unknown.is_empty() { directives } else { format!("{directives},{}=warn", module_path!()) };
-    let filter = EnvFilter::try_new(&directives).map_err(|error| LogError::InvalidLevel(error.to_string()))?;
+    let filter =
+        EnvFilter::try_new(&directives).map_err(|error| LogError::InvalidLevel(error.to_string()))?;
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
     let result = match log.format {
         LogFormat::Text => {

@@ -176,7 +176,13 @@ impl PeerDialer {
                 let connector = WanConnector::new(self.wan.round_trip(&self.local_region, &region.name));
                 let is_remote = region.name != self.local_region;
                 let (existing, suspect) = (RwLock::default(), RwLock::default());
-                let peer = Arc::new(PeerAddress { is_remote, connector, seed: None, catalog_address: existing, suspect });
+                let peer = Arc::new(PeerAddress {
+                    is_remote,
+                    connector,
+                    seed: None,
+                    catalog_address: existing,
+                    suspect,
+                });
                 self.peers.write().entry(node.id).or_insert(peer).clone()
             });
             let previous = peer.catalog_address.write().replace(node.peer_address.clone());
@@ -221,7 +227,8 @@ impl PeerDialer {
             .keep_alive_while_idle(true)
             .tcp_nodelay(true);
         let tls = self.tls.as_ref();
-        let tls = tls.map(|tls| (tls.tls.clone(), ServerIdentity::Node(NodeName { cluster: tls.cluster, node })));
+        let tls =
+            tls.map(|tls| (tls.tls.clone(), ServerIdentity::Node(NodeName { cluster: tls.cluster, node })));
         Ok((endpoint, Connector { peer, tls, receive_buffer_bytes: None, check: None }))
     }
 
@@ -301,7 +308,9 @@ impl Connector {
             timeout(FALLBACK_TIMEOUT, connecting).await.map_err(|_| timed_out())??
         };
         match &self.tls {
-            Some((tls, server_identity)) => tls.connect(stream, server_identity).await.map_err(io::Error::other),
+            Some((tls, server_identity)) => {
+                tls.connect(stream, server_identity).await.map_err(io::Error::other)
+            }
             None => Ok(MaybeTlsStream::plain(stream)),
         }
     }
@@ -333,7 +342,8 @@ impl PeerChannels for PeerDialer {
         let existing = self.peers.read().get(&node).cloned();
         let peer = PeerAddress {
             is_remote: existing.as_ref().is_some_and(|peer| peer.is_remote),
-            connector: existing.map_or_else(|| WanConnector::new(Duration::ZERO), |peer| peer.connector.clone()),
+            connector: existing
+                .map_or_else(|| WanConnector::new(Duration::ZERO), |peer| peer.connector.clone()),
             seed: Some(address.to_owned()),
             catalog_address: RwLock::default(),
             suspect: RwLock::default(),
@@ -389,7 +399,9 @@ impl Dialer for PeerDialer {
             let addresses = peer.addresses();
             let channel = endpoint
                 .initial_stream_window_size(clamp_window(bytes))
-                .initial_connection_window_size(clamp_window(bytes.saturating_add(CONNECTION_WINDOW_HEADROOM)))
+                .initial_connection_window_size(clamp_window(
+                    bytes.saturating_add(CONNECTION_WINDOW_HEADROOM),
+                ))
                 .max_frame_size(MAX_HTTP_FRAME_BYTES)
                 .connect_with_connector(connector)
                 .await
@@ -465,7 +477,8 @@ mod tests {
     async fn replaces_connection_to_wrong_node() {
         let dialer = dialer(&node_config(1, std::path::Path::new("x")));
         // Simulates a DNS change, which redirects new connections but not open ones.
-        let resolve_to = |address: String| *dialer.peers.read()[&NodeId(2)].catalog_address.write() = Some(address);
+        let resolve_to =
+            |address: String| *dialer.peers.read()[&NodeId(2)].catalog_address.write() = Some(address);
         let responding_node = async || {
             let mut client = PeerServiceClient::new(dialer.channel(NodeId(2)).unwrap());
             client.greet(v1::Hello::default()).await.unwrap().into_inner().node
@@ -567,7 +580,9 @@ mod tests {
         let black_hole_address = black_hole.local_addr().unwrap();
         // Nothing accepts on this socket, so connections time out once its backlog is full.
         let mut backlog = Vec::new();
-        while let Ok(Ok(connection)) = timeout(FALLBACK_TIMEOUT / 4, tokio::net::TcpStream::connect(black_hole_address)).await {
+        while let Ok(Ok(connection)) =
+            timeout(FALLBACK_TIMEOUT / 4, tokio::net::TcpStream::connect(black_hole_address)).await
+        {
             backlog.push(connection);
         }
         let reachable = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -578,7 +593,8 @@ mod tests {
             catalog_address: RwLock::new(Some(format!("http://{black_hole_address}"))),
             suspect: RwLock::default(),
         };
-        let mut connector = Connector { peer: Arc::new(peer), tls: None, receive_buffer_bytes: None, check: None };
+        let mut connector =
+            Connector { peer: Arc::new(peer), tls: None, receive_buffer_bytes: None, check: None };
         connector.call(Uri::from_static("http://node")).await.unwrap();
         reachable.accept().await.unwrap();
     }

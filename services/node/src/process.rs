@@ -49,7 +49,8 @@ pub fn parse_kb_field(status: &str, key: &str) -> Option<u64> {
 
 /// The process start time in Unix seconds, from the contents of `/proc/self/stat` and `/proc/stat`.
 fn start_time(process_stat: &str, system_stat: &str) -> Option<u64> {
-    let boot_time: u64 = system_stat.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()?;
+    let boot_time: u64 =
+        system_stat.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()?;
     // The start time is field 22. Field 2, the command name, is in brackets and may contain spaces.
     let (_, values) = process_stat.rsplit_once(')')?;
     let ticks: u64 = values.split_whitespace().nth(19)?.parse().ok()?;

@@ -36,7 +36,8 @@ type ListenerFiles = (&'static str, Audience, TlsFiles);
 fn listener_files(config: &NodeConfig) -> [ListenerFiles; 3] {
     let tls = &config.tls;
     let files = |paths: [&Option<PathBuf>; 4]| {
-        let [certificate, key, ca, crl] = paths.map(|path| path.as_ref().map(|path| config.resolve_path(path)));
+        let [certificate, key, ca, crl] =
+            paths.map(|path| path.as_ref().map(|path| config.resolve_path(path)));
         TlsFiles { certificate, key, ca, crl }
     };
     let local_node = NodeName { cluster: config.cluster.uuid, node: config.node.id };
@@ -46,7 +47,11 @@ fn listener_files(config: &NodeConfig) -> [ListenerFiles; 3] {
             Audience::Clients,
             files([&tls.client_cert, &tls.client_key, &tls.client_ca, &tls.client_crl]),
         ),
-        ("peer", Audience::Nodes(local_node), files([&tls.peer_cert, &tls.peer_key, &tls.peer_ca, &tls.peer_crl])),
+        (
+            "peer",
+            Audience::Nodes(local_node),
+            files([&tls.peer_cert, &tls.peer_key, &tls.peer_ca, &tls.peer_crl]),
+        ),
         ("admin", Audience::Operators, files([&tls.admin_cert, &tls.admin_key, &None, &None])),
     ]
 }
@@ -97,7 +102,11 @@ impl NodeTls {
 
     /// Reloads files when they change, and warns about certificates that expire soon. Never returns.
     pub async fn run_reload_loop(self) {
-        tokio::join!(self.client.run_reload_loop(), self.peer.run_reload_loop(), self.admin.run_reload_loop());
+        tokio::join!(
+            self.client.run_reload_loop(),
+            self.peer.run_reload_loop(),
+            self.admin.run_reload_loop()
+        );
     }
 
     /// The state of each listener's own certificate, and of the last of its CAs to expire.

@@ -7,8 +7,8 @@ use std::time::Duration;
 use meridian_sdk::{Client, ClientOptions};
 use tokio::runtime::Runtime;
 
-use crate::net::{NetHost, in_namespace, enter_namespace};
-use crate::error::{Context as _, ChaosError};
+use crate::error::{ChaosError, Context as _};
+use crate::net::{NetHost, enter_namespace, in_namespace};
 
 const HTTP_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -4,9 +4,9 @@ use std::net::{SocketAddr, SocketAddrV4};
 
 use toml::{Table, Value};
 
-use crate::net::NetHost;
-use crate::error::{Context as _, ChaosError};
 use crate::cluster::ClusterSpec;
+use crate::error::{ChaosError, Context as _};
+use crate::net::NetHost;
 
 const CLIENT_PORT: u16 = 7401;
 const PEER_PORT: u16 = 7501;
@@ -51,7 +51,8 @@ pub fn node_configs(plan: &ClusterSpec) -> Result<Vec<String>, ChaosError> {
     ]);
     let configs = plan.locations().into_iter().zip(1i64..).enumerate().map(|(index, (location, id))| {
         let listen = |port| Value::from(address(location, port).to_string());
-        let mut node = table([("id", id.into()), ("region", name(location.0).into()), ("data", "data".into())]);
+        let mut node =
+            table([("id", id.into()), ("region", name(location.0).into()), ("data", "data".into())]);
         if index >= founders {
             node.insert("advertise_peer".to_owned(), peer_url(location).into());
             node.insert("advertise_client".to_owned(), client_url(location).into());

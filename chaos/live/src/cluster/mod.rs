@@ -3,8 +3,8 @@
 mod clients;
 mod config;
 mod node;
-mod spec;
 mod shards;
+mod spec;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -13,18 +13,18 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-use crate::host_lock::HostLock;
 use crate::binary;
 use crate::disk::{PowerFs, SmallDisk};
+use crate::error::{ChaosError, Context as _};
+use crate::host_lock::HostLock;
 use crate::net::{BlockMode, Firewall, Namespaces, NetHost, in_namespace};
-use crate::error::{Context as _, ChaosError};
 use crate::wan::{LinkProfile, Relay};
 
 pub use clients::{ClientRuntime, client_runtime};
 pub(crate) use clients::{client, single_node_client};
 pub use node::{Disk, Node};
-pub use spec::{DiskKind, ClusterSpec};
 pub use shards::Leadership;
+pub use spec::{ClusterSpec, DiskKind};
 
 /// Time allowed for a node to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(90);
@@ -222,7 +222,11 @@ impl LiveCluster {
     pub fn isolate(&mut self, index: usize) -> Result<(), ChaosError> {
         self.isolate_from_nodes(index)?;
         let (region, node) = self.nodes[index].location();
-        self.firewall.block(NetHost::Clients.address(region), NetHost::Node(region, node), BlockMode::Drop)?;
+        self.firewall.block(
+            NetHost::Clients.address(region),
+            NetHost::Node(region, node),
+            BlockMode::Drop,
+        )?;
         let from = self.address(index);
         self.firewall.block(from, NetHost::Clients, BlockMode::Drop)
     }
@@ -253,7 +257,8 @@ impl LiveCluster {
         in_namespace(NetHost::Clients, || {
             let output = Command::new(&self.binary).args(arguments).stdin(Stdio::null()).output();
             let output = output.context("an operator's command")?;
-            let text = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+            let text =
+                [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
             Ok(CommandOutput { success: output.status.success(), text: text.concat() })
         })
     }

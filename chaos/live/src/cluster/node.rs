@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::clock::FakeClock;
+use crate::cluster::{ClusterSpec, DiskKind};
 use crate::disk::{PowerFs, SmallDisk};
+use crate::error::{ChaosError, Context as _};
 use crate::net::{NetHost, in_namespace};
-use crate::error::{Context as _, ChaosError};
-use crate::cluster::{DiskKind, ClusterSpec};
 
 const LOG_TAIL_LINES: usize = 15;
 
@@ -119,12 +119,18 @@ impl Node {
         let stderr_log = log.try_clone().context(path.display())?;
         let mut process = self.command(binary, "serve");
         // The node exits when its stdin closes, so it cannot outlive this process.
-        process.arg("--until-stdin-ends").stdin(Stdio::piped()).stdout(log).stderr(stderr_log).process_group(0);
+        process
+            .arg("--until-stdin-ends")
+            .stdin(Stdio::piped())
+            .stdout(log)
+            .stderr(stderr_log)
+            .process_group(0);
         if let Some(clock) = &self.clock {
             process.envs(clock.environment());
         }
         let (region, node) = self.location;
-        let child = in_namespace(NetHost::Node(region, node), move || process.spawn().context("meridian serve"))?;
+        let child =
+            in_namespace(NetHost::Node(region, node), move || process.spawn().context("meridian serve"))?;
         self.child = Some(child);
         Ok(())
     }

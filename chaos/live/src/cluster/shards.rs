@@ -8,8 +8,8 @@ use meridian_sdk::v1::shard::Role;
 use meridian_sdk::v1::{ListShardsRequest, Shard};
 use tonic::transport::Endpoint;
 
-use crate::error::{Context as _, ChaosError};
 use crate::cluster::LiveCluster;
+use crate::error::{ChaosError, Context as _};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -84,7 +84,8 @@ impl Leadership {
                     (_, true) => Role::Follower,
                     _ => shard.role(),
                 };
-                let knows_leader = shard.epoch == *epoch && shard.leader.is_some_and(|id| id as usize == leader + 1);
+                let knows_leader =
+                    shard.epoch == *epoch && shard.leader.is_some_and(|id| id as usize == leader + 1);
                 if !knows_leader || shard.role() != expected_role || shard.damaged || shard.changing {
                     return Some(format!(
                         "node {node} says of shard {}: {:?} in epoch {} under {:?}, changing: {}, damaged: {}; node {} \
@@ -122,8 +123,12 @@ impl LiveCluster {
         let reports: Vec<(usize, Vec<Shard>)> = reports.into_iter().flatten().collect();
         let home_origin = |shard: &Shard| shard.origin.filter(|origin| origin.region == u32::from(region));
         // Ignore the shards of past incarnations, which are now mirrors.
-        let latest =
-            reports.iter().flat_map(|(_, shards)| shards).filter_map(home_origin).map(|home_origin| home_origin.incarnation).max();
+        let latest = reports
+            .iter()
+            .flat_map(|(_, shards)| shards)
+            .filter_map(home_origin)
+            .map(|home_origin| home_origin.incarnation)
+            .max();
         let reports = reports.into_iter().map(|(index, mut shards)| {
             shards.retain(|shard| home_origin(shard).map(|home_origin| home_origin.incarnation) == latest);
             (index, shards)
@@ -141,7 +146,9 @@ impl LiveCluster {
             let leadership = self.leadership(region)?;
             let Some(problem) = leadership.health_problem(&nodes) else { return Ok(leadership) };
             if Instant::now() > deadline {
-                return Err(ChaosError::violation(format!("the region is not well within {timeout:?}: {problem}")));
+                return Err(ChaosError::violation(format!(
+                    "the region is not well within {timeout:?}: {problem}"
+                )));
             }
             std::thread::sleep(POLL_INTERVAL);
         }
@@ -157,7 +164,8 @@ impl LiveCluster {
             let line = log.lines().rfind(|line| line.contains(DRIVER_LOG))?;
             Some((line.split_whitespace().next()?.to_owned(), index))
         });
-        announcements.max()
+        announcements
+            .max()
             .map(|(_, index)| index)
             .ok_or_else(|| ChaosError::tool("no node says that it drives placement"))
     }

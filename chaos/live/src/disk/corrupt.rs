@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use rand::{Rng, RngExt as _};
 
-use crate::error::{Context as _, ChaosError};
+use crate::error::{ChaosError, Context as _};
 
 /// Flips one bit of the byte at `offset`.
 ///
@@ -56,8 +56,7 @@ pub fn find_words(dir: &Path, prefix: &[u8]) -> Result<WordLocations, ChaosError
         let path = entry.context(dir.display())?.path();
         // Skip a newly created file that was renamed since the listing.
         let Ok(content) = std::fs::read(&path) else { continue };
-        for (offset, _) in content.windows(prefix.len()).enumerate().filter(|(_, window)| *window == prefix)
-        {
+        for (offset, _) in content.windows(prefix.len()).enumerate().filter(|(_, window)| *window == prefix) {
             let rest = content[offset..].split(|byte| *byte == b' ').next().unwrap_or_default();
             let word = rest.get(..MAX_WORD_BYTES.min(rest.len())).map(String::from_utf8_lossy);
             let locations = words.entry(word.unwrap_or_default().into_owned()).or_default();
@@ -76,7 +75,12 @@ const MAX_WORD_BYTES: usize = 64;
 ///
 /// # Errors
 /// Fails if the file cannot be written.
-pub fn overwrite_random(path: &Path, offset: u64, bytes: usize, rng: &mut impl Rng) -> Result<(), ChaosError> {
+pub fn overwrite_random(
+    path: &Path,
+    offset: u64,
+    bytes: usize,
+    rng: &mut impl Rng,
+) -> Result<(), ChaosError> {
     let file = open(path)?;
     let mut random = vec![0; bytes];
     rng.fill(&mut random[..]);

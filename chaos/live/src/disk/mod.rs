@@ -4,6 +4,6 @@ mod corrupt;
 mod power;
 mod small;
 
-pub use corrupt::{WordLocations, truncate_tail, find_words, flip_bit, flip_bit_at, overwrite_random};
-pub use power::{PowerLoss, PowerFs, ReleaseMode};
+pub use corrupt::{WordLocations, find_words, flip_bit, flip_bit_at, overwrite_random, truncate_tail};
+pub use power::{PowerFs, PowerLoss, ReleaseMode};
 pub use small::SmallDisk;

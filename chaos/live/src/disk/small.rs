@@ -3,8 +3,8 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
+use crate::error::{ChaosError, Context as _};
 use crate::shell::run;
-use crate::error::{Context as _, ChaosError};
 
 /// Name of the loop devices' backing files, used to find leftovers.
 const IMAGE_NAME: &str = "mlive-small.ext4";
@@ -31,7 +31,8 @@ impl SmallDisk {
         let image = dir.join(IMAGE_NAME);
         let file = File::create(&image).context(image.display())?;
         file.set_len(mebibytes << 20).context(image.display())?;
-        let (image, mount_point) = (image.to_string_lossy().into_owned(), mount.to_string_lossy().into_owned());
+        let (image, mount_point) =
+            (image.to_string_lossy().into_owned(), mount.to_string_lossy().into_owned());
         // Reserve no blocks for root, because these tests run as root.
         run("mkfs.ext4", &["-q", "-F", "-m", "0", &image])?;
         let device = run("losetup", &["--find", "--show", &image])

@@ -29,7 +29,9 @@ pub fn longest_ack_gap(entries: &[Entry]) -> Duration {
             EntryKind::Ack { id, .. } | EntryKind::Error { id, .. } => (id, true),
             _ => continue,
         };
-        let publisher = parse_event_id(id).map(|(publisher, _)| publisher).filter(|name| name.ends_with(SDK_PUBLISHER_SUFFIX));
+        let publisher = parse_event_id(id)
+            .map(|(publisher, _)| publisher)
+            .filter(|name| name.ends_with(SDK_PUBLISHER_SUFFIX));
         let Some(publisher) = publisher else { continue };
         // Events that were never acknowledged have no lane, and are grouped under the empty name.
         let lane = lanes.get(id.as_str()).copied().unwrap_or_default();

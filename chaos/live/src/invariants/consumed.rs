@@ -31,7 +31,9 @@ pub(super) fn check(evidence: &Evidence) -> Vec<String> {
                     }
                 }
             }
-            EntryKind::Missing { consumer, reason } => violations.push(format!("consumer {consumer}: {reason}")),
+            EntryKind::Missing { consumer, reason } => {
+                violations.push(format!("consumer {consumer}: {reason}"))
+            }
             _ => {}
         }
     }

@@ -30,8 +30,11 @@ pub(super) fn check(evidence: &Evidence) -> MissingEvents {
         })
         .collect();
     for ack in evidence.acks() {
-        let missing: Vec<&str> =
-            positions.iter().filter(|(_, positions)| !positions.contains(&ack)).map(|(region, _)| *region).collect();
+        let missing: Vec<&str> = positions
+            .iter()
+            .filter(|(_, positions)| !positions.contains(&ack))
+            .map(|(region, _)| *region)
+            .collect();
         let (id, lane, offset) = ack;
         if missing.len() == positions.len() && evidence.is_accepted_loss(lane, offset) {
             result.accepted += 1;

@@ -1,6 +1,6 @@
 //! Checks that an ended incarnation keeps every event that a surviving node had, and acknowledges no new ones.
 
-use super::{Evidence, AcceptedLoss};
+use super::{AcceptedLoss, Evidence};
 use crate::record::EntryKind;
 
 pub(super) fn check(evidence: &Evidence) -> Vec<String> {

@@ -2,24 +2,24 @@
 //!
 //! Each check is a pure function of the [`Evidence`] and returns a description of every violation.
 
+mod ack_gap;
 mod consumed;
 mod contiguous;
-mod no_duplicates;
 mod durable;
 mod ended_incarnation;
 mod linearizable;
+mod no_duplicates;
+mod no_errors;
 mod order;
 mod same_bytes;
-mod ack_gap;
 mod time;
-mod no_errors;
 
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
 
-use crate::record::{Entry, FinalState, StoredEvent, EntryKind};
+use crate::record::{Entry, EntryKind, FinalState, StoredEvent};
 
 pub use ack_gap::{longest_ack_gap, longest_stall};
 
@@ -91,7 +91,8 @@ impl Evidence {
     /// region.
     fn is_accepted_loss(&self, lane: &str, offset: u64) -> bool {
         let surviving_len = |loss: &AcceptedLoss| loss.surviving.get(lane).map_or(0, Vec::len) as u64;
-        let final_len = |lanes: &BTreeMap<String, Vec<StoredEvent>>| lanes.get(lane).map_or(0, Vec::len) as u64;
+        let final_len =
+            |lanes: &BTreeMap<String, Vec<StoredEvent>>| lanes.get(lane).map_or(0, Vec::len) as u64;
         self.accepted_losses.iter().any(|loss| loss.covers_lane(lane) && offset >= surviving_len(loss))
             && self.final_state.regions.values().all(|lanes| offset >= final_len(lanes))
     }
@@ -105,7 +106,9 @@ impl Evidence {
     /// Counts the events that consumers received, excluding accepted losses.
     pub fn consumed_count(&self) -> u64 {
         let consumed = self.entries.iter().filter(|entry| match &entry.what {
-            EntryKind::Seen { consumer, lane, offset, .. } => !self.is_accepted_loss_in(consumer, lane, *offset),
+            EntryKind::Seen { consumer, lane, offset, .. } => {
+                !self.is_accepted_loss_in(consumer, lane, *offset)
+            }
             _ => false,
         });
         consumed.count() as u64
@@ -113,7 +116,8 @@ impl Evidence {
 
     /// Checks all invariants.
     pub fn evaluate(&self) -> Verdict {
-        let (durable::MissingEvents { lost, accepted }, duplicates) = (durable::check(self), no_duplicates::check(self));
+        let (durable::MissingEvents { lost, accepted }, duplicates) =
+            (durable::check(self), no_duplicates::check(self));
         let (stale, reads) = linearizable::check(self);
         let others = [
             stale,

@@ -23,7 +23,8 @@ fn valid_evidence(change: impl FnOnce(&mut Vec<Entry>, &mut Vec<StoredEvent>)) -
         let at = number * 1000;
         entries.push(Entry { at, what: EntryKind::Call { id: id.clone(), key: "k".to_owned() } });
         let lane = "0@r1.1".to_owned();
-        let ack = EntryKind::Ack { id: id.clone(), lane: lane.clone(), offset: number, hlc: 0, duplicate: false };
+        let ack =
+            EntryKind::Ack { id: id.clone(), lane: lane.clone(), offset: number, hlc: 0, duplicate: false };
         entries.push(Entry { at: at + 10, what: ack });
         entries.push(Entry {
             at: at + 20,
@@ -37,7 +38,12 @@ fn valid_evidence(change: impl FnOnce(&mut Vec<Entry>, &mut Vec<StoredEvent>)) -
     let regions = BTreeMap::from([("eu".to_owned(), lanes(rows)), ("us".to_owned(), lanes(good))]);
     let report =
         Report { agree: true, events: 4, stream: String::new(), regions: Vec::new(), lanes: Vec::new() };
-    Evidence { entries, final_state: FinalState { regions, report }, errors_allowed: false, accepted_losses: Vec::new() }
+    Evidence {
+        entries,
+        final_state: FinalState { regions, report },
+        errors_allowed: false,
+        accepted_losses: Vec::new(),
+    }
 }
 
 fn assert_violation(verdict: &Verdict, needle: &str) {
@@ -130,8 +136,12 @@ fn detects_stale_read() {
     // Entries repeat as publish, ack and delivery, so index 4 is the second ack.
     let stale = read_verdict(5, "us-1", 1, 1);
     assert_violation(&stale, "us-1 said at 0.004 s that 0@r1.1 ends at 1, and 1 was acknowledged");
-    for valid in [read_verdict(5, "us-1", 1, 2), read_verdict(4, "us-1", 1, 1), read_verdict(5, "us-1", 2, 0), read_verdict(5, "us-2", 1, 0)]
-    {
+    for valid in [
+        read_verdict(5, "us-1", 1, 2),
+        read_verdict(4, "us-1", 1, 1),
+        read_verdict(5, "us-1", 2, 0),
+        read_verdict(5, "us-2", 1, 0),
+    ] {
         assert_eq!((&valid.breaches[..], valid.reads), (&[][..], 1));
     }
 }
@@ -148,7 +158,8 @@ fn restored_verdict(surviving: usize, change: impl FnOnce(&mut Evidence)) -> Ver
             "us".clone_into(consumer);
         }
     }
-    let surviving = BTreeMap::from([("0@r1.1".to_owned(), (0..surviving as u64).map(|n| row(n, n)).collect())]);
+    let surviving =
+        BTreeMap::from([("0@r1.1".to_owned(), (0..surviving as u64).map(|n| row(n, n)).collect())]);
     let (origin, region) = ("r1.1".to_owned(), "us".to_owned());
     evidence.accepted_losses.push(AcceptedLoss { origin, region, surviving, ended_at: 4000 });
     change(&mut evidence);
@@ -162,7 +173,8 @@ fn accepts_loss_only_of_events_no_survivor_had() {
     let surviving = restored_verdict(4, |_| ());
     assert_eq!((surviving.lost, surviving.given_up), (1, 0));
     assert_violation(&surviving, "does not hold what was left of 0@r1.1");
-    let elsewhere = restored_verdict(2, |evidence| "r1.2".clone_into(&mut evidence.accepted_losses[0].origin));
+    let elsewhere =
+        restored_verdict(2, |evidence| "r1.2".clone_into(&mut evidence.accepted_losses[0].origin));
     assert_eq!(elsewhere.lost, 1, "another incarnation's");
     let other = restored_verdict(2, |evidence| {
         for lanes in evidence.final_state.regions.values_mut() {
@@ -170,7 +182,10 @@ fn accepts_loss_only_of_events_no_survivor_had() {
         }
     });
     assert_eq!(other.lost, 1, "something else stands in its place");
-    assert_violation(&restored_verdict(2, |evidence| "eu".clone_into(&mut evidence.accepted_losses[0].region)), "consumer us was given");
+    assert_violation(
+        &restored_verdict(2, |evidence| "eu".clone_into(&mut evidence.accepted_losses[0].region)),
+        "consumer us was given",
+    );
 }
 
 #[test]

@@ -7,8 +7,8 @@ use std::path::Path;
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
+use crate::error::{ChaosError, Context as _};
 use crate::net::NetHost;
-use crate::error::{Context as _, ChaosError};
 
 /// Moves the current thread into the host's network namespace permanently.
 ///
@@ -24,7 +24,10 @@ pub fn enter_namespace(host: NetHost) -> Result<(), ChaosError> {
 ///
 /// # Errors
 /// Fails as [`enter_namespace`] does, or with the error of `work`.
-pub fn in_namespace<T: Send>(host: NetHost, work: impl FnOnce() -> Result<T, ChaosError> + Send) -> Result<T, ChaosError> {
+pub fn in_namespace<T: Send>(
+    host: NetHost,
+    work: impl FnOnce() -> Result<T, ChaosError> + Send,
+) -> Result<T, ChaosError> {
     std::thread::scope(|scope| {
         let thread = scope.spawn(move || {
             enter_namespace(host)?;

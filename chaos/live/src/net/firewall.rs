@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::net::Ipv4Addr;
 
-use crate::net::{NetHost, enter};
-use crate::shell::run_with_input;
 use crate::error::ChaosError;
+use crate::net::{NetHost, in_namespace};
+use crate::shell::run_with_input;
 
 /// The way in which traffic is blocked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

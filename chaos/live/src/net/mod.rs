@@ -5,13 +5,13 @@
 //! network.
 
 mod address;
-mod firewall;
 mod enter;
+mod firewall;
 mod namespaces;
 
 pub(crate) use address::region_of;
 pub use address::{CLIENT_HOST, NAMESPACE_PREFIX, NetHost};
+pub use enter::{enter_namespace, in_namespace};
 pub use firewall::{BlockMode, Firewall};
-pub use enter::{in_namespace, enter_namespace};
 pub use namespaces::Namespaces;
 pub(crate) use namespaces::route_wan;

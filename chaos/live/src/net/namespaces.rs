@@ -1,10 +1,10 @@
 //! Creates and removes the network namespaces of a cluster.
 
+use crate::error::{ChaosError, Context as _};
 use crate::host_lock::HostLock;
 use crate::net::address::{CLUSTER_CIDR, NAMESPACE_PREFIX};
-use crate::net::{NetHost, enter};
+use crate::net::{NetHost, in_namespace};
 use crate::shell::run;
-use crate::error::{Context as _, ChaosError};
 
 const BRIDGE: &str = "br0";
 
@@ -39,7 +39,9 @@ impl Namespaces {
     pub fn remove_leftovers() -> Result<(), ChaosError> {
         for line in run("ip", &["netns", "list"])?.lines() {
             // Lines have the form `NAME (id: 0)`.
-            if let Some(name) = line.split_whitespace().next().filter(|name| name.starts_with(NAMESPACE_PREFIX)) {
+            if let Some(name) =
+                line.split_whitespace().next().filter(|name| name.starts_with(NAMESPACE_PREFIX))
+            {
                 run("ip", &["netns", "delete", name])?;
             }
         }
@@ -90,11 +92,29 @@ fn add_namespace(host: NetHost) -> Result<(), ChaosError> {
 }
 
 /// Connects a host to its region's bridge with a veth pair.
-fn connect_to_bridge(region: u8, host: NetHost, host_device: &str, bridge_device: &str) -> Result<(), ChaosError> {
+fn connect_to_bridge(
+    region: u8,
+    host: NetHost,
+    host_device: &str,
+    bridge_device: &str,
+) -> Result<(), ChaosError> {
     let (namespace, router) = (host.namespace(), NetHost::Router(region).namespace());
     run(
         "ip",
-        &["link", "add", host_device, "netns", &namespace, "type", "veth", "peer", "name", bridge_device, "netns", &router],
+        &[
+            "link",
+            "add",
+            host_device,
+            "netns",
+            &namespace,
+            "type",
+            "veth",
+            "peer",
+            "name",
+            bridge_device,
+            "netns",
+            &router,
+        ],
     )?;
     run("ip", &["-n", &router, "link", "set", bridge_device, "master", BRIDGE, "up"])?;
     let address = format!("{}/24", host.address(region));

@@ -8,10 +8,10 @@ use meridian_sdk::{ConsumerOptions, Item};
 use meridian_types::Lane;
 use tokio::task::JoinHandle;
 
-use crate::record::value::event_id;
-use crate::record::{Recorder, EntryKind};
-use crate::error::ChaosError;
 use crate::cluster::LiveCluster;
+use crate::error::ChaosError;
+use crate::record::value::event_id;
+use crate::record::{EntryKind, Recorder};
 
 /// Returns the lane's name in the history: `PARTITION@ORIGIN`.
 pub(crate) fn lane_name(lane: &Lane) -> String {
@@ -30,7 +30,12 @@ impl RecordingConsumer {
     ///
     /// # Errors
     /// Fails if the cluster has shut down.
-    pub fn start(cluster: &LiveCluster, recorder: &Recorder, region: u8, stream: &str) -> Result<Self, ChaosError> {
+    pub fn start(
+        cluster: &LiveCluster,
+        recorder: &Recorder,
+        region: u8,
+        stream: &str,
+    ) -> Result<Self, ChaosError> {
         let stop = Arc::new(AtomicBool::new(false));
         let name = cluster.regions()[usize::from(region) - 1].clone();
         let work =
@@ -58,12 +63,16 @@ async fn consume(
     let timeout = Duration::from_secs(300);
     let client = match crate::cluster::client(endpoints, timeout) {
         Ok(client) => client,
-        Err(connect_error) => return recorder.record(EntryKind::Missing { consumer: name, reason: connect_error.to_string() }),
+        Err(connect_error) => {
+            return recorder.record(EntryKind::Missing { consumer: name, reason: connect_error.to_string() });
+        }
     };
-    let options = ConsumerOptions {  timeout, ..ConsumerOptions::default() };
+    let options = ConsumerOptions { timeout, ..ConsumerOptions::default() };
     let mut consumer = match client.consumer(&stream, options) {
         Ok(consumer) => consumer,
-        Err(error) => return recorder.record(EntryKind::Missing { consumer: name, reason: error.to_string() }),
+        Err(error) => {
+            return recorder.record(EntryKind::Missing { consumer: name, reason: error.to_string() });
+        }
     };
     while !stop.load(Ordering::Acquire) {
         let Ok(item) = tokio::time::timeout(Duration::from_millis(200), consumer.next()).await else {
@@ -81,7 +90,9 @@ async fn consume(
                 recorder.record(EntryKind::Missing { consumer: name.clone(), reason });
             }
             Ok(Item::Mark(_)) => {}
-            Err(error) => return recorder.record(EntryKind::Missing { consumer: name, reason: error.to_string() }),
+            Err(error) => {
+                return recorder.record(EntryKind::Missing { consumer: name, reason: error.to_string() });
+            }
         }
     }
 }

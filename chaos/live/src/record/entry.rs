@@ -34,26 +34,13 @@ pub enum EntryKind {
         duplicate: bool,
     },
     /// Publishing an event failed.
-    Error {
-        id: String,
-        error: String,
-    },
+    Error { id: String, error: String },
     /// A consumer received an event.
-    Seen {
-        consumer: String,
-        lane: String,
-        offset: u64,
-        id: String,
-    },
+    Seen { consumer: String, lane: String, offset: u64, id: String },
     /// A consumer received a gap or failed with an error.
-    Missing {
-        consumer: String,
-        reason: String,
-    },
+    Missing { consumer: String, reason: String },
     /// A linearizable read of the stream's end was sent to a node.
-    Asked {
-        node: String,
-    },
+    Asked { node: String },
     /// A node responded to a linearizable read.
     Told {
         node: String,

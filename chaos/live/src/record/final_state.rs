@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use meridian_sdk::verify::{RemoteCopy, Report, verify};
 use meridian_sdk::{Client, ConsumerOptions, Item};
 
+use crate::cluster::LiveCluster;
+use crate::error::{ChaosError, Context as _};
 use crate::record::lane_name;
 use crate::record::value::event_id;
-use crate::error::{Context as _, ChaosError};
-use crate::cluster::LiveCluster;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const READ_TIMEOUT: Duration = Duration::from_secs(120);
@@ -37,7 +37,11 @@ pub struct FinalState {
 ///
 /// # Errors
 /// Fails if a region cannot be read.
-pub fn read_final_state(cluster: &LiveCluster, stream: &str, timeout: Duration) -> Result<FinalState, ChaosError> {
+pub fn read_final_state(
+    cluster: &LiveCluster,
+    stream: &str,
+    timeout: Duration,
+) -> Result<FinalState, ChaosError> {
     let report = wait_for_agreement(cluster, stream, timeout)?;
     let mut regions = BTreeMap::new();
     for (number, name) in (1..).zip(cluster.regions()) {
@@ -50,7 +54,11 @@ pub fn read_final_state(cluster: &LiveCluster, stream: &str, timeout: Duration) 
 ///
 /// # Errors
 /// Fails if the stream cannot be read to its end.
-pub fn read_lanes(cluster: &LiveCluster, region: u8, stream: &str) -> Result<BTreeMap<String, Vec<StoredEvent>>, ChaosError> {
+pub fn read_lanes(
+    cluster: &LiveCluster,
+    region: u8,
+    stream: &str,
+) -> Result<BTreeMap<String, Vec<StoredEvent>>, ChaosError> {
     let (endpoints, stream) = (cluster.endpoints(region), stream.to_owned());
     cluster.clients.run(async move {
         tokio::time::timeout(READ_TIMEOUT, read(endpoints, stream)).await.context("reading to the end")?
@@ -58,7 +66,11 @@ pub fn read_lanes(cluster: &LiveCluster, region: u8, stream: &str) -> Result<BTr
 }
 
 /// Repeats `verify` until the nodes agree or `timeout` passes, and returns the last report.
-pub(crate) fn wait_for_agreement(cluster: &LiveCluster, stream: &str, timeout: Duration) -> Result<Report, ChaosError> {
+pub(crate) fn wait_for_agreement(
+    cluster: &LiveCluster,
+    stream: &str,
+    timeout: Duration,
+) -> Result<Report, ChaosError> {
     // Query each node separately, because replicas within a region must match as well as mirrors.
     let nodes: Vec<(String, String)> = cluster
         .active_nodes()
@@ -96,7 +108,12 @@ pub struct NodeRead {
 ///
 /// # Errors
 /// Fails if the cluster has shut down.
-pub fn read_node(cluster: &LiveCluster, index: usize, stream: &str, timeout: Duration) -> Result<NodeRead, ChaosError> {
+pub fn read_node(
+    cluster: &LiveCluster,
+    index: usize,
+    stream: &str,
+    timeout: Duration,
+) -> Result<NodeRead, ChaosError> {
     let (endpoint, stream) = (cluster.endpoint(index), stream.to_owned());
     cluster.clients.run(async move {
         let mut lanes = BTreeMap::new();
@@ -110,7 +127,10 @@ pub fn read_node(cluster: &LiveCluster, index: usize, stream: &str, timeout: Dur
     })?
 }
 
-async fn read(endpoints: Vec<String>, stream: String) -> Result<BTreeMap<String, Vec<StoredEvent>>, ChaosError> {
+async fn read(
+    endpoints: Vec<String>,
+    stream: String,
+) -> Result<BTreeMap<String, Vec<StoredEvent>>, ChaosError> {
     let mut lanes = BTreeMap::new();
     read_into(&mut lanes, &crate::cluster::client(endpoints, READ_TIMEOUT)?, &stream).await?;
     Ok(lanes)

@@ -3,19 +3,19 @@
 //! The history is the input of the invariant checks, and is also written as JSON Lines for debugging failed runs. Every
 //! response is recorded, and an event without one never counts as acknowledged.
 
-mod read_probe;
 mod consumer;
 mod entry;
 mod final_state;
 mod publisher;
+mod read_probe;
 mod recorder;
 mod value;
 
-pub use read_probe::ReadProbe;
 pub use consumer::RecordingConsumer;
 pub use entry::{Entry, EntryKind};
 pub use final_state::{FinalState, NodeRead, StoredEvent, read_final_state, read_lanes, read_node};
 pub use publisher::{Load, RecordingPublisher};
+pub use read_probe::ReadProbe;
 pub use recorder::Recorder;
 
 pub(crate) use consumer::lane_name;

@@ -8,10 +8,10 @@ use meridian_sdk::{Codec, Event, PublisherOptions};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-use crate::record::value::event_value;
-use crate::record::{Recorder, EntryKind};
-use crate::error::ChaosError;
 use crate::cluster::LiveCluster;
+use crate::error::ChaosError;
+use crate::record::value::event_value;
+use crate::record::{EntryKind, Recorder};
 
 /// The workload of one publisher.
 #[derive(Clone, Copy, Debug)]
@@ -100,8 +100,8 @@ impl PublishTask {
     }
 
     async fn publish(&self, next: &mut u64) -> Result<(), String> {
-        let client =
-            crate::cluster::client(self.endpoints.clone(), self.load.timeout).map_err(|connect_error| connect_error.to_string())?;
+        let client = crate::cluster::client(self.endpoints.clone(), self.load.timeout)
+            .map_err(|connect_error| connect_error.to_string())?;
         let options =
             // Use small batches, so that many are in flight when a fault occurs.
             PublisherOptions {

@@ -8,9 +8,9 @@ use std::time::Duration;
 use meridian_sdk::{Client, ClientOptions};
 use tokio::task::JoinHandle;
 
-use crate::record::{Recorder, EntryKind, lane_name};
-use crate::error::{Context as _, ChaosError};
 use crate::cluster::LiveCluster;
+use crate::error::{ChaosError, Context as _};
+use crate::record::{EntryKind, Recorder, lane_name};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(400);
 /// Kept short, so that a node resuming from a pause finds a request that is newer than the writes made in the meantime.
@@ -28,7 +28,12 @@ impl ReadProbe {
     ///
     /// # Errors
     /// Fails if the cluster has shut down.
-    pub fn start(cluster: &LiveCluster, recorder: &Recorder, index: usize, stream: &str) -> Result<Self, ChaosError> {
+    pub fn start(
+        cluster: &LiveCluster,
+        recorder: &Recorder,
+        index: usize,
+        stream: &str,
+    ) -> Result<Self, ChaosError> {
         let stop = Arc::new(AtomicBool::new(false));
         let options = ClientOptions {
             discover: false,

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use crate::error::{ChaosError, Context as _};
 use crate::record::{Entry, EntryKind};
-use crate::error::{Context as _, ChaosError};
 
 /// A shared handle to the history, which is cheap to clone.
 #[derive(Clone, Debug)]

@@ -7,12 +7,12 @@ mod table;
 
 use std::time::Instant;
 
-pub use result::{RunStatus, RunResult};
+pub use result::{RunResult, RunStatus};
 pub use state::RunLog;
 pub use table::table;
 
-use crate::scenario::{RunOptions, Scenario};
 use crate::error::ChaosError;
+use crate::scenario::{RunOptions, Scenario};
 
 const MAX_PRINTED_VIOLATIONS: usize = 12;
 
@@ -29,7 +29,14 @@ pub fn run_once(scenario: &Scenario, run: RunOptions, repetition: u32) -> RunRes
         Err(error) => (Default::default(), RunStatus::Failed(error.to_string())),
     };
     let seconds = started.elapsed().as_secs_f64();
-    RunResult { scenario: scenario.name.to_owned(), time: repetition, seed: run.seed, seconds, verdict, ended: status }
+    RunResult {
+        scenario: scenario.name.to_owned(),
+        time: repetition,
+        seed: run.seed,
+        seconds,
+        verdict,
+        ended: status,
+    }
 }
 
 /// Returns only the first violations, because a missing lane causes one per event. The history has the full data.

@@ -4,8 +4,8 @@ use std::fs::OpenOptions;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
+use crate::error::{ChaosError, Context as _};
 use crate::runner::RunResult;
-use crate::error::{Context as _, ChaosError};
 
 /// The completed runs and the file that stores them.
 #[derive(Debug)]

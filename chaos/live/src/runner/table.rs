@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use crate::runner::{RunStatus, RunResult};
+use crate::runner::{RunResult, RunStatus};
 
 /// Failure reasons are truncated to this length. The run has already printed them in full.
 const MAX_REASON_CHARS: usize = 120;
@@ -27,7 +27,13 @@ pub fn table(runs: &[RunResult]) -> String {
                 failed += 1;
                 format!(
                     "FAILED: {}",
-                    message.lines().next().unwrap_or_default().chars().take(MAX_REASON_CHARS).collect::<String>()
+                    message
+                        .lines()
+                        .next()
+                        .unwrap_or_default()
+                        .chars()
+                        .take(MAX_REASON_CHARS)
+                        .collect::<String>()
                 )
             }
             RunStatus::Skipped(reason) => {

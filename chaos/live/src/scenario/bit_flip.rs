@@ -6,12 +6,12 @@ use std::time::Duration;
 use rand::RngExt as _;
 use rustix::process::Signal;
 
+use crate::cluster::DiskKind;
 use crate::disk::flip_bit_at;
+use crate::error::ChaosError;
 use crate::scenario::corruption::{EventOnDisk, uncompressed_load};
 use crate::scenario::quorum::three_node_spec;
-use crate::scenario::{ScenarioResult, RunOptions, Harness};
-use crate::error::ChaosError;
-use crate::cluster::DiskKind;
+use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 /// Number of frames corrupted in each round.
 const FLIPS_PER_ROUND: usize = 4;
@@ -47,12 +47,17 @@ fn flip_while_running(harness: &mut Harness, victim: usize, acked_at: Duration) 
     harness.restart(&[victim])?;
     harness.wait_healthy()?;
     harness.cluster.isolate_from_nodes(victim)?;
-    let before = harness.damage_metrics(victim).ok_or_else(|| ChaosError::tool(format!("{name} does not answer")))?;
+    let before =
+        harness.damage_metrics(victim).ok_or_else(|| ChaosError::tool(format!("{name} does not answer")))?;
     let corrupted = flip(harness, victim, acked_at)?;
     let isolated_read = harness.read_checked(victim, ISOLATED_READ_TIMEOUT)?;
-    let was_served = |event: &EventOnDisk| isolated_read.lanes.values().flatten().any(|row| row.id == event.id);
+    let was_served =
+        |event: &EventOnDisk| isolated_read.lanes.values().flatten().any(|row| row.id == event.id);
     if let Some(event) = corrupted.iter().find(|event| was_served(event)) {
-        return Err(ChaosError::violation(format!("{name} gives {}, which is damaged on its disk", event.id)));
+        return Err(ChaosError::violation(format!(
+            "{name} gives {}, which is damaged on its disk",
+            event.id
+        )));
     }
     let quarantined = harness.damage_metrics(victim).unwrap_or_default().quarantined;
     if isolated_read.error.is_none() || quarantined == 0 {
@@ -61,18 +66,27 @@ fn flip_while_running(harness: &mut Harness, victim: usize, acked_at: Duration) 
             isolated_read.error
         )));
     }
-    harness.log_step(format!("alone it holds back {quarantined}: {}", isolated_read.error.unwrap_or_default()));
+    harness
+        .log_step(format!("alone it holds back {quarantined}: {}", isolated_read.error.unwrap_or_default()));
     harness.cluster.firewall.unblock_all()?;
     let repaired = harness.wait_repaired(victim)?.repaired - before.repaired;
     harness.log_step(format!("it is among the others again; {repaired} frames are repaired"));
     if repaired < corrupted.len() as u64 {
-        return Err(ChaosError::violation(format!("{} frames were hit, {repaired} are counted", corrupted.len())));
+        return Err(ChaosError::violation(format!(
+            "{} frames were hit, {repaired} are counted",
+            corrupted.len()
+        )));
     }
     Ok(())
 }
 
 /// Corrupts a stopped node's disk. The damage is detected at start-up or on read.
-fn flip_while_stopped(harness: &mut Harness, victim: usize, acked_at: Duration, signal: Signal) -> Result<(), ChaosError> {
+fn flip_while_stopped(
+    harness: &mut Harness,
+    victim: usize,
+    acked_at: Duration,
+    signal: Signal,
+) -> Result<(), ChaosError> {
     stop(harness, victim, signal)?;
     let corrupted = flip(harness, victim, acked_at)?;
     harness.restart(&[victim])?;
@@ -82,7 +96,10 @@ fn flip_while_stopped(harness: &mut Harness, victim: usize, acked_at: Duration, 
     // After a kill, the index may lack some applied frames, and those are fetched again instead of counted as
     // repaired.
     if signal == Signal::TERM && repaired < corrupted.len() as u64 {
-        return Err(ChaosError::violation(format!("{} frames were hit, {repaired} are counted", corrupted.len())));
+        return Err(ChaosError::violation(format!(
+            "{} frames were hit, {repaired} are counted",
+            corrupted.len()
+        )));
     }
     Ok(())
 }
@@ -105,10 +122,15 @@ fn flip(harness: &mut Harness, victim: usize, acked_at: Duration) -> Result<Vec<
         return Err(ChaosError::tool("too few events lie on that disk"));
     }
     for event in &corrupted {
-        let byte_offset = harness.rng.random_range(0..event.id.len() as u64 + 1 + uncompressed_load().padding as u64);
+        let byte_offset =
+            harness.rng.random_range(0..event.id.len() as u64 + 1 + uncompressed_load().padding as u64);
         flip_bit_at(&event.file, event.file_offset + byte_offset, harness.rng.random_range(0..8))?;
     }
     let ids: Vec<&str> = corrupted.iter().map(|event| event.id.as_str()).collect();
-    harness.log_fault(format!("on {}: a bit flips in the frames of {}", harness.node_name(victim), ids.join(", ")));
+    harness.log_fault(format!(
+        "on {}: a bit flips in the frames of {}",
+        harness.node_name(victim),
+        ids.join(", ")
+    ));
     Ok(corrupted)
 }

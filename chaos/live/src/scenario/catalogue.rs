@@ -1,12 +1,13 @@
 //! The list of all scenarios.
 
+use crate::error::ChaosError;
 use crate::invariants::Verdict;
 use crate::scenario::{
-    RunOptions, clocks, cut_off, deposed, failover, fenced, failover_time, bit_flip, full_disk, last_tail, lost_region,
-    mid_file_corruption, no_progress, one_way, own_flush, power, producers, raft_files, relayed, restored, replica_sets, settling,
-    stopped, sync_error, competing_leaders, wan_down, wiped_disk,
+    RunOptions, bit_flip, clocks, competing_leaders, cut_off, deposed, failover, failover_time, fenced,
+    full_disk, last_tail, lost_region, mid_file_corruption, no_progress, one_way, own_flush, power,
+    producers, raft_files, relayed, replica_sets, restored, settling, stopped, sync_error, wan_down,
+    wiped_disk,
 };
-use crate::error::ChaosError;
 
 /// A named fault scenario.
 #[derive(Clone, Copy, Debug)]
@@ -23,7 +24,11 @@ pub fn all() -> Vec<Scenario> {
     let scenario = |name, guarantee, run| Scenario { name, guarantee, run };
     vec![
         scenario("01-power-loss-after-ack", "0 acknowledged events lost, same offsets", power::after_acks),
-        scenario("01-power-loss-of-three", "the same with three replicas a shard", power::after_acks_replicated),
+        scenario(
+            "01-power-loss-of-three",
+            "the same with three replicas a shard",
+            power::after_acks_replicated,
+        ),
         scenario("02-last-without-tail", "not electable until it has caught up; one history", cut_off::run),
         scenario(
             "03-last-replica-tail",
@@ -60,7 +65,11 @@ pub fn all() -> Vec<Scenario> {
             "the process ends by itself, and acknowledges nothing after it",
             sync_error::run,
         ),
-        scenario("10-disk-full", "refused before an offset is given, reading goes on, no restart", full_disk::run),
+        scenario(
+            "10-disk-full",
+            "refused before an offset is given, reading goes on, no restart",
+            full_disk::run,
+        ),
         scenario(
             "10-one-disk-full",
             "of several nodes': others lead, publishing goes on, nothing is placed there",
@@ -101,7 +110,11 @@ pub fn all() -> Vec<Scenario> {
             failover::run,
         ),
         scenario("18-older-epoch", "FENCED, nothing appended", producers::older_epoch),
-        scenario("20-wan-down", "local acks go on; then a byte-identical prefix, bounded memory", wan_down::run),
+        scenario(
+            "20-wan-down",
+            "local acks go on; then a byte-identical prefix, bounded memory",
+            wan_down::run,
+        ),
         scenario("21-region-lost", "its unmirrored tail arrives late and whole", lost_region::run),
         scenario(
             "22-majority-lost",
@@ -140,7 +153,11 @@ pub fn all() -> Vec<Scenario> {
             "the same of a majority, then of all replicas",
             power::before_sync_replicated,
         ),
-        scenario("38-fenced-leader", "it acknowledges nothing with a follower that is not fenced", fenced::run),
+        scenario(
+            "38-fenced-leader",
+            "it acknowledges nothing with a follower that is not fenced",
+            fenced::run,
+        ),
         scenario("figure-kill", "leaders killed 20 times: the time without an ack", failover_time::kill),
         scenario("figure-stop", "leaders stopped 20 times: the time without an ack", failover_time::stop),
     ]

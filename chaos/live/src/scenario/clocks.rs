@@ -7,11 +7,11 @@ use meridian_sdk::v1::StreamSettings;
 use rand::RngExt as _;
 use rustix::process::Signal;
 
-use crate::record::{Load, EntryKind};
-use crate::scenario::harness::STREAM;
-use crate::scenario::{ScenarioResult, RunOptions, Harness};
-use crate::error::{Context as _, ChaosError};
 use crate::cluster::ClusterSpec;
+use crate::error::{ChaosError, Context as _};
+use crate::record::{EntryKind, Load};
+use crate::scenario::harness::STREAM;
+use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 const CLOCK_OFFSETS_SECS: [i64; 8] = [600, 0, -600, 600, -30, 30, -600, 0];
 const TEN_YEARS_SECS: i64 = 3652 * 24 * 3600;
@@ -28,10 +28,15 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 pub fn run(options: RunOptions) -> ScenarioResult {
     let plan = ClusterSpec { fake_clocks: true, ..ClusterSpec::default() };
     Harness::run(options, plan, Load::default(), |harness| {
-        for (round, seconds) in (0..options.rounds(16, 3) as usize).zip(CLOCK_OFFSETS_SECS.into_iter().cycle()) {
+        for (round, seconds) in
+            (0..options.rounds(16, 3) as usize).zip(CLOCK_OFFSETS_SECS.into_iter().cycle())
+        {
             let victim = round % harness.cluster.node_count();
             harness.cluster.node(victim).clock()?.set_offset(seconds)?;
-            harness.log_fault(format!("the clock of {} is {seconds:+} s off", harness.cluster.node(victim).name));
+            harness.log_fault(format!(
+                "the clock of {} is {seconds:+} s off",
+                harness.cluster.node(victim).name
+            ));
             std::thread::sleep(Duration::from_millis(1500 + harness.rng.random_range(0..1500)));
             if round == 0 {
                 wait_for_skewed_timestamp(harness, seconds)?;

@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 use rand::RngExt as _;
 use rustix::process::Signal;
 
+use crate::cluster::DiskKind;
+use crate::error::ChaosError;
 use crate::record::Load;
 use crate::scenario::quorum::{US, three_node_spec};
-use crate::scenario::{ScenarioResult, RunOptions, Harness};
-use crate::error::ChaosError;
-use crate::cluster::DiskKind;
+use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 /// A node is declared dead after one second without contact, so the election runs at about this time.
 const ELECTION_WINDOW_MS: std::ops::Range<u64> = 930..1150;
@@ -69,7 +69,9 @@ impl Harness {
                     let claimants = claims.entry(claim).or_default();
                     claimants.insert(*index);
                     if claimants.len() > 1 {
-                        return Err(ChaosError::violation(format!("of shard and epoch {claim:?}, {claimants:?} lead")));
+                        return Err(ChaosError::violation(format!(
+                            "of shard and epoch {claim:?}, {claimants:?} lead"
+                        )));
                     }
                 }
             }

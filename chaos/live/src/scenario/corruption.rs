@@ -9,10 +9,10 @@ use meridian_sdk::{Codec, LaneExtent, RangeDigest};
 use rand::seq::IndexedRandom as _;
 
 use crate::disk::{WordLocations, find_words};
-use crate::record::{Load, NodeRead, EntryKind, lane_name, read_node};
+use crate::error::{ChaosError, Context as _};
+use crate::record::{EntryKind, Load, NodeRead, lane_name, read_node};
 use crate::scenario::Harness;
 use crate::scenario::harness::STREAM;
-use crate::error::{Context as _, ChaosError};
 
 /// Time after which an acknowledged event is applied on every healthy node.
 const APPLY_WAIT: Duration = Duration::from_secs(4);
@@ -73,7 +73,11 @@ impl Harness {
 
     /// Returns the `us` events acknowledged earlier than `before` that occur exactly once in the node's volume, sorted
     /// by file and offset.
-    pub(super) fn locate_events(&self, index: usize, before: Duration) -> Result<Vec<EventOnDisk>, ChaosError> {
+    pub(super) fn locate_events(
+        &self,
+        index: usize,
+        before: Duration,
+    ) -> Result<Vec<EventOnDisk>, ChaosError> {
         let cutoff_micros = before.as_micros() as u64;
         let words: WordLocations = find_words(&self.cluster.node(index).data_dir().join("volume"), b"us/0/")?;
         let mut located = Vec::new();
@@ -117,7 +121,8 @@ impl Harness {
         }
         for (lane, rows) in &read.lanes {
             for row in rows {
-                let is_at_position = positions.get(&row.id).is_none_or(|position| *position == (lane.clone(), row.offset));
+                let is_at_position =
+                    positions.get(&row.id).is_none_or(|position| *position == (lane.clone(), row.offset));
                 if !published.contains(&row.id) || !is_at_position {
                     let name = self.node_name(index);
                     return Err(ChaosError::violation(format!(

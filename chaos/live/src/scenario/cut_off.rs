@@ -6,13 +6,13 @@ use std::time::Duration;
 use rand::RngExt as _;
 use rustix::process::Signal;
 
+use crate::cluster::DiskKind;
 use crate::disk::ReleaseMode;
+use crate::error::ChaosError;
 use crate::record::Load;
 use crate::scenario::producers::block_volume_sync;
 use crate::scenario::quorum::{US, three_node_spec};
-use crate::scenario::{ScenarioResult, RunOptions, Harness};
-use crate::error::ChaosError;
-use crate::cluster::DiskKind;
+use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 const NO_ACK_PERIOD: Duration = Duration::from_secs(4);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(40);
@@ -22,7 +22,11 @@ pub fn run(options: RunOptions) -> ScenarioResult {
         for round in 0..options.rounds(6, 2) {
             let leader = harness.leader()?;
             // Alternate between the leader and a follower.
-            let a = if round % 2 == 0 { leader } else { harness.other_nodes(leader)[harness.rng.random_range(0..2)] };
+            let a = if round % 2 == 0 {
+                leader
+            } else {
+                harness.other_nodes(leader)[harness.rng.random_range(0..2)]
+            };
             let (b, c) = match harness.other_nodes(a)[..] {
                 [one, two] if harness.rng.random_bool(0.5) => (two, one),
                 [one, two] => (one, two),
@@ -38,14 +42,21 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             harness.cluster.isolate(c)?;
             harness.cluster.node_mut(a).wait_exit(Duration::from_secs(30))?;
             harness.cut_power(&[a])?;
-            harness.log_step(format!("{} is paused, {} is cut off", harness.node_name(b), harness.node_name(c)));
+            harness.log_step(format!(
+                "{} is paused, {} is cut off",
+                harness.node_name(b),
+                harness.node_name(c)
+            ));
             harness.cluster.launch(a)?;
             // Let in-flight acks arrive.
             std::thread::sleep(Duration::from_millis(500));
             harness.expect_no_acks(NO_ACK_PERIOD)?;
             let led_shards = harness.cluster.leadership(US)?.led_by(a);
             if !led_shards.is_empty() {
-                return Err(ChaosError::violation(format!("alone and behind, {} leads {led_shards:?}", harness.node_name(a))));
+                return Err(ChaosError::violation(format!(
+                    "alone and behind, {} leads {led_shards:?}",
+                    harness.node_name(a)
+                )));
             }
             let healed_at = harness.recorder.elapsed();
             let (first, paused_first) = if (round / 2) % 2 == 0 { (b, true) } else { (c, false) };
@@ -56,7 +67,8 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             }
             harness.log_step(format!("{} is back", harness.cluster.node(first).name));
             harness.wait_acks_resume(healed_at, RECOVERY_TIMEOUT)?;
-            harness.log_step(format!("acks after {:.2?}", harness.recorder.elapsed().saturating_sub(healed_at)));
+            harness
+                .log_step(format!("acks after {:.2?}", harness.recorder.elapsed().saturating_sub(healed_at)));
             harness.cluster.node_mut(b).signal(Signal::CONT);
             harness.cluster.firewall.unblock_all()?;
             harness.cluster.wait_all_ready()?;

@@ -7,15 +7,15 @@ use rand::RngExt as _;
 use rustix::process::Signal;
 use tokio::task::JoinHandle;
 
+use crate::cluster::DiskKind;
 use crate::disk::PowerLoss;
+use crate::error::ChaosError;
 use crate::record::Load;
+use crate::scenario::harness::PARTITIONS;
 use crate::scenario::power::VOLUME_FILES;
 use crate::scenario::quorum::{US, three_node_spec};
 use crate::scenario::raw::RawClient;
-use crate::scenario::harness::PARTITIONS;
-use crate::scenario::{ScenarioResult, RunOptions, Harness};
-use crate::error::ChaosError;
-use crate::cluster::DiskKind;
+use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 /// Frames sent to each partition on the isolated leader, more than the others write in the meantime.
 const STALE_FRAMES: u64 = 300;
@@ -88,7 +88,11 @@ pub fn stale_frames(options: RunOptions) -> ScenarioResult {
             let leadership = harness.cluster.leadership(US)?;
             let others = harness.other_nodes(old);
             let led_count = |index: &usize| leadership.led_by(*index).len();
-            let new_leader = others.iter().copied().max_by_key(led_count).ok_or_else(|| ChaosError::tool("no other node"))?;
+            let new_leader = others
+                .iter()
+                .copied()
+                .max_by_key(led_count)
+                .ok_or_else(|| ChaosError::tool("no other node"))?;
             let third = others.iter().copied().find(|index| *index != new_leader);
             let third = third.ok_or_else(|| ChaosError::tool("no third node"))?;
             harness.cluster.node_mut(third).signal(Signal::STOP);
@@ -117,7 +121,8 @@ pub fn stale_frames(options: RunOptions) -> ScenarioResult {
             harness.cluster.node_mut(third).signal(Signal::CONT);
             harness.cluster.launch(old)?;
             harness.wait_acks_resume(lost_at, RECOVERY_TIMEOUT)?;
-            harness.log_step(format!("acks after {:.2?}", harness.recorder.elapsed().saturating_sub(lost_at)));
+            harness
+                .log_step(format!("acks after {:.2?}", harness.recorder.elapsed().saturating_sub(lost_at)));
             harness.restart(&[new_leader])?;
             deposed.check_pending(harness)?;
         }
@@ -154,7 +159,9 @@ impl Harness {
         let (before, deadline) = (self.region_acks(region), std::time::Instant::now() + timeout);
         while self.region_acks(region) == before {
             if std::time::Instant::now() > deadline {
-                return Err(ChaosError::violation(format!("{region} acknowledges nothing within {timeout:?}")));
+                return Err(ChaosError::violation(format!(
+                    "{region} acknowledges nothing within {timeout:?}"
+                )));
             }
             std::thread::sleep(Duration::from_millis(2));
         }

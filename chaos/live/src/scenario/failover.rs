@@ -6,13 +6,13 @@ use std::time::Duration;
 use meridian_sdk::v1::Producer;
 use rand::RngExt as _;
 
+use crate::cluster::DiskKind;
+use crate::error::ChaosError;
 use crate::record::Load;
-use crate::scenario::producers::{expect_acked, check_same_positions};
+use crate::scenario::producers::{check_same_positions, expect_acked};
 use crate::scenario::quorum::three_node_spec;
 use crate::scenario::raw::RawClient;
-use crate::scenario::{ScenarioResult, RunOptions, Harness};
-use crate::error::ChaosError;
-use crate::cluster::DiskKind;
+use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 const EVENTS_PER_BATCH: u64 = 3;
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -26,12 +26,14 @@ pub fn run(options: RunOptions) -> ScenarioResult {
         for _ in 0..options.rounds(12, 3) {
             let victim = harness.leader()?;
             let others = harness.other_nodes(victim);
-            let batch = raw.batch(&harness.recorder, Some(Producer { id, epoch, sequence }), EVENTS_PER_BATCH);
+            let batch =
+                raw.batch(&harness.recorder, Some(Producer { id, epoch, sequence }), EVENTS_PER_BATCH);
             sequence += EVENTS_PER_BATCH as i32;
             raw.switch_to(harness, victim);
             let first = expect_acked(raw.publish(harness, &batch)?)?;
             // Kill the leader at a random point while another batch is in flight.
-            let in_flight = raw.batch(&harness.recorder, Some(Producer { id, epoch, sequence }), EVENTS_PER_BATCH);
+            let in_flight =
+                raw.batch(&harness.recorder, Some(Producer { id, epoch, sequence }), EVENTS_PER_BATCH);
             sequence += EVENTS_PER_BATCH as i32;
             let sent = raw.send(harness, &in_flight)?;
             harness.sleep_random(12);
@@ -41,7 +43,11 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             let early = harness.cluster.clients.join(sent)?.ok().and_then(Result::ok);
             let other = others[harness.rng.random_range(0..others.len())];
             raw.switch_to(harness, other);
-            check_same_positions("a retry at another node", &first, &retry_until_acked(harness, &raw, &batch)?)?;
+            check_same_positions(
+                "a retry at another node",
+                &first,
+                &retry_until_acked(harness, &raw, &batch)?,
+            )?;
             let retried = retry_until_acked(harness, &raw, &in_flight)?;
             if let Some(early) = early {
                 check_same_positions("a retry of what was answered while its leader died", &early, &retried)?;

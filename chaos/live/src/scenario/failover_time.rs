@@ -4,11 +4,11 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
+use crate::cluster::DiskKind;
+use crate::error::ChaosError;
 use crate::record::Load;
 use crate::scenario::quorum::{US, three_node_spec};
-use crate::scenario::{ScenarioResult, RunOptions, Harness};
-use crate::error::ChaosError;
-use crate::cluster::DiskKind;
+use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(40);
 
@@ -59,7 +59,9 @@ fn measure(options: RunOptions, signal: Signal) -> ScenarioResult {
         for (label, driver_filter) in
             [("all", None), ("driving placement too", Some(true)), ("not driving", Some(false))]
         {
-            let selected = stalls.iter().filter(|(_, was_driver)| driver_filter.is_none_or(|driver_filter| driver_filter == *was_driver));
+            let selected = stalls.iter().filter(|(_, was_driver)| {
+                driver_filter.is_none_or(|driver_filter| driver_filter == *was_driver)
+            });
             let mut selected: Vec<Duration> = selected.map(|(stall, _)| *stall).collect();
             selected.sort_unstable();
             if let (Some(median), Some(max)) = (selected.get(selected.len() / 2), selected.last()) {

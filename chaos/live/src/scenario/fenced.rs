@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
+use crate::cluster::DiskKind;
+use crate::error::ChaosError;
 use crate::record::Load;
 use crate::scenario::quorum::{US, three_node_spec};
-use crate::scenario::{ScenarioResult, RunOptions, Harness};
-use crate::error::ChaosError;
-use crate::cluster::DiskKind;
+use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 const PAUSE_DURATION: Duration = Duration::from_millis(2500);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
@@ -24,9 +24,16 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             let driver = harness.cluster.driver(US)?;
             let others = harness.other_nodes(driver);
             let led_count = |index: &usize| leadership.led_by(*index).len();
-            let leader = others.iter().copied().max_by_key(led_count).ok_or_else(|| ChaosError::tool("no other node"))?;
-            let follower =
-                others.iter().copied().find(|index| *index != leader).ok_or_else(|| ChaosError::tool("no third"))?;
+            let leader = others
+                .iter()
+                .copied()
+                .max_by_key(led_count)
+                .ok_or_else(|| ChaosError::tool("no other node"))?;
+            let follower = others
+                .iter()
+                .copied()
+                .find(|index| *index != leader)
+                .ok_or_else(|| ChaosError::tool("no third"))?;
             let before = leadership.led_by(leader);
             harness.cluster.block_traffic(driver, follower)?;
             harness.cluster.block_traffic(follower, driver)?;
@@ -46,8 +53,9 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             harness.wait_acks_resume(resumed, RECOVERY_TIMEOUT)?;
             let current = harness.cluster.leadership(US)?;
             let epochs = current.epochs();
-            let moved =
-                before.iter().filter(|(shard, epoch)| epochs.get(shard).is_some_and(|current| current > epoch));
+            let moved = before
+                .iter()
+                .filter(|(shard, epoch)| epochs.get(shard).is_some_and(|current| current > epoch));
             harness.log_step(format!(
                 "acks in all lanes {:.2} s after that; {} of its {} shards in newer epochs, {} of them led by it; driven by {}",
                 harness.recorder.elapsed().saturating_sub(resumed).as_secs_f64(),

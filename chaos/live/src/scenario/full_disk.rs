@@ -4,13 +4,13 @@
 
 use std::time::{Duration, Instant};
 
+use crate::cluster::{ClusterSpec, DiskKind};
+use crate::error::ChaosError;
 use crate::record::{Load, read_lanes};
 use crate::scenario::quorum::US;
 use crate::scenario::raw::RawClient;
 use crate::scenario::replica_sets::{retire_one, wait_for};
-use crate::scenario::{ScenarioResult, RunOptions, Harness};
-use crate::error::ChaosError;
-use crate::cluster::{DiskKind, ClusterSpec};
+use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 /// Disk size: the 256 MiB that the volume reserves for index and catalog, plus everything that the scenario publishes.
 const DISK_MIB: u64 = 1200;
@@ -54,7 +54,10 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             harness.log_step(format!("{events} events are read in us meanwhile"));
             std::thread::sleep(FULL_DURATION);
             if !harness.cluster.node_mut(us).is_running() {
-                return Err(ChaosError::violation(format!("us ended: {}", harness.cluster.node(us).log_tail())));
+                return Err(ChaosError::violation(format!(
+                    "us ended: {}",
+                    harness.cluster.node(us).log_tail()
+                )));
             }
             free_disk_space(harness, us)?;
             harness.wait_region_acks("us", 100, Duration::from_secs(60))?;
@@ -81,7 +84,10 @@ pub fn one_of_several(options: RunOptions) -> ScenarioResult {
             harness.log_stall("it leads nothing any more", stall);
             check_move_rejected(harness, full_node)?;
             if !harness.cluster.node_mut(full_node).is_running() {
-                return Err(ChaosError::violation(format!("{name} ended: {}", harness.cluster.node(full_node).log_tail())));
+                return Err(ChaosError::violation(format!(
+                    "{name} ended: {}",
+                    harness.cluster.node(full_node).log_tail()
+                )));
             }
             let since = harness.recorder.elapsed();
             std::thread::sleep(FULL_DURATION);
@@ -105,7 +111,8 @@ fn check_move_rejected(harness: &Harness, full_node: usize) -> Result<(), ChaosE
     let endpoints: Vec<String> =
         harness.cluster.nodes_of(US).into_iter().map(|index| harness.cluster.endpoint(index)).collect();
     let (to, endpoints) = (node.to_string(), endpoints.join(","));
-    let arguments = ["shard", "move", "--shard", &shard, "--from", &from, "--to", &to, "--endpoint", &endpoints];
+    let arguments =
+        ["shard", "move", "--shard", &shard, "--from", &from, "--to", &to, "--endpoint", &endpoints];
     let output = harness.cluster.run_cli(&arguments)?;
     if output.success || !output.text.contains("at its reserve") {
         return Err(ChaosError::violation(format!("a move to a full disk is answered by {}", output.text)));

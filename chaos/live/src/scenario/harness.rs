@@ -6,11 +6,13 @@ use meridian_sdk::v1::StreamSettings;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
-use crate::invariants::{Evidence, AcceptedLoss};
-use crate::record::{ReadProbe, RecordingConsumer, Load, RecordingPublisher, Recorder, EntryKind, read_final_state};
-use crate::scenario::{ScenarioResult, RunOptions};
-use crate::error::{Context as _, ChaosError};
 use crate::cluster::{ClusterSpec, LiveCluster};
+use crate::error::{ChaosError, Context as _};
+use crate::invariants::{AcceptedLoss, Evidence};
+use crate::record::{
+    EntryKind, Load, ReadProbe, Recorder, RecordingConsumer, RecordingPublisher, read_final_state,
+};
+use crate::scenario::{RunOptions, ScenarioResult};
 
 /// The stream that every scenario publishes to.
 pub const STREAM: &str = "live";
@@ -79,8 +81,20 @@ impl Harness {
             cluster,
         };
         for region in 1..=harness.region_count() {
-            harness.consumers.push(RecordingConsumer::start(&harness.cluster, &harness.recorder, region, STREAM)?);
-            harness.publishers.push(RecordingPublisher::start(&harness.cluster, &harness.recorder, region, 0, STREAM, load)?);
+            harness.consumers.push(RecordingConsumer::start(
+                &harness.cluster,
+                &harness.recorder,
+                region,
+                STREAM,
+            )?);
+            harness.publishers.push(RecordingPublisher::start(
+                &harness.cluster,
+                &harness.recorder,
+                region,
+                0,
+                STREAM,
+                load,
+            )?);
         }
         for index in harness.cluster.active_nodes() {
             harness.read_probes.push(ReadProbe::start(&harness.cluster, &harness.recorder, index, STREAM)?);
@@ -141,7 +155,9 @@ impl Harness {
         let (target, deadline) = (self.region_acks(region) + more, Instant::now() + timeout);
         while self.region_acks(region) < target {
             if Instant::now() > deadline {
-                return Err(ChaosError::violation(format!("{region} acknowledges nothing more within {timeout:?}")));
+                return Err(ChaosError::violation(format!(
+                    "{region} acknowledges nothing more within {timeout:?}"
+                )));
             }
             std::thread::sleep(Duration::from_millis(50));
         }
@@ -180,7 +196,10 @@ impl Harness {
                 return Err(ChaosError::tool(format!("{} knows no lanes", retention.region)));
             }
             if let Some(lane) = retention.lanes.iter().find(|lane| lane.first > 0) {
-                return Err(ChaosError::violation(format!("{} has dropped events: {lane:?}", retention.region)));
+                return Err(ChaosError::violation(format!(
+                    "{} has dropped events: {lane:?}",
+                    retention.region
+                )));
             }
         }
         Ok(())
@@ -191,7 +210,8 @@ impl Harness {
     /// # Errors
     /// Fails if the cluster has shut down.
     pub fn spawn_create_stream(&self, index: usize, name: &str) -> Result<(), ChaosError> {
-        let (endpoints, name) = (self.cluster.endpoints(self.cluster.node(index).location().0), name.to_owned());
+        let (endpoints, name) =
+            (self.cluster.endpoints(self.cluster.node(index).location().0), name.to_owned());
         let work = async move {
             let settings = StreamSettings { partitions: 1, ..StreamSettings::default() };
             if let Ok(client) = crate::cluster::client(endpoints, Duration::from_secs(30)) {
@@ -253,7 +273,9 @@ fn create_stream(cluster: &LiveCluster) -> Result<(), ChaosError> {
             let deadline = Instant::now() + Duration::from_secs(30);
             while let Err(error) = admin.get_stream(STREAM).await {
                 if Instant::now() > deadline {
-                    return Err(ChaosError::violation(format!("the stream is not known everywhere: {error}")));
+                    return Err(ChaosError::violation(format!(
+                        "the stream is not known everywhere: {error}"
+                    )));
                 }
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }

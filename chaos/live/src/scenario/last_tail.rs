@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use rand::RngExt as _;
 
+use crate::cluster::DiskKind;
 use crate::disk::PowerLoss;
+use crate::error::ChaosError;
 use crate::record::{Load, read_lanes};
 use crate::scenario::power::VOLUME_FILES;
 use crate::scenario::quorum::{US, three_node_spec};
-use crate::scenario::{ScenarioResult, RunOptions, Harness};
-use crate::error::ChaosError;
-use crate::cluster::DiskKind;
+use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 /// Number of the mirror region.
 const EU: u8 = 2;
@@ -55,11 +55,16 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             std::thread::sleep(Duration::from_millis(500));
             harness.expect_no_acks(NO_ACK_PERIOD)?;
             if !harness.cluster.node_mut(survivor).is_running() {
-                return Err(ChaosError::violation(format!("it ended:\n{}", harness.cluster.node(survivor).log_tail())));
+                return Err(ChaosError::violation(format!(
+                    "it ended:\n{}",
+                    harness.cluster.node(survivor).log_tail()
+                )));
             }
             let led_shards = harness.cluster.leadership(US)?.led_by(survivor);
             if !led_shards.is_empty() {
-                return Err(ChaosError::violation(format!("alone and without its tail it leads {led_shards:?}")));
+                return Err(ChaosError::violation(format!(
+                    "alone and without its tail it leads {led_shards:?}"
+                )));
             }
             let mirrored_after = read_lanes(&harness.cluster, EU, super::harness::STREAM)?;
             for (lane, rows) in &mirrored {
@@ -69,7 +74,9 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             }
             // If the index was flushed while syncs were ignored, the node knows that it lost data. It then does not
             // count in elections until a leader has repaired it, so one other node is not a majority.
-            let metrics = harness.damage_metrics(survivor).ok_or_else(|| ChaosError::violation("it tells no metrics"))?;
+            let metrics = harness
+                .damage_metrics(survivor)
+                .ok_or_else(|| ChaosError::violation("it tells no metrics"))?;
             let first = harness.rng.random_range(0..2);
             harness.cluster.launch(others[first])?;
             let mut restarted_at = harness.recorder.elapsed();
@@ -81,7 +88,10 @@ pub fn run(options: RunOptions) -> ScenarioResult {
                 harness.log_step("the last one knows that it lost something, so the third is started too");
             }
             harness.wait_acks_resume(restarted_at, RECOVERY_TIMEOUT)?;
-            harness.log_step(format!("acks after {:.2?}", harness.recorder.elapsed().saturating_sub(restarted_at)));
+            harness.log_step(format!(
+                "acks after {:.2?}",
+                harness.recorder.elapsed().saturating_sub(restarted_at)
+            ));
             if metrics.damaged_shards == 0 {
                 harness.cluster.launch(others[1 - first])?;
             }

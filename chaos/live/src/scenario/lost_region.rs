@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use crate::record::Load;
-use crate::scenario::{ScenarioResult, RunOptions, Harness};
 use crate::cluster::ClusterSpec;
+use crate::record::Load;
+use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 pub fn run(options: RunOptions) -> ScenarioResult {
     Harness::run(options, ClusterSpec::default(), Load::default(), |harness| {

@@ -8,12 +8,12 @@ use meridian_sdk::LaneExtent;
 use rand::RngExt as _;
 use rustix::process::Signal;
 
+use crate::cluster::DiskKind;
 use crate::disk::overwrite_random;
+use crate::error::ChaosError;
 use crate::scenario::corruption::{EventOnDisk, uncompressed_load};
 use crate::scenario::quorum::three_node_spec;
-use crate::scenario::{ScenarioResult, RunOptions, Harness};
-use crate::error::ChaosError;
-use crate::cluster::DiskKind;
+use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 /// Large enough for the range to include round headers.
 const MAX_CORRUPT_BYTES: usize = 96 << 10;
@@ -53,8 +53,9 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             }
             harness.cluster.wait_all_ready()?;
             let repaired = harness.wait_repaired(victim)?.repaired;
-            harness
-                .log_step(format!("{name} gives everything as it was published; {repaired} frames are repaired"));
+            harness.log_step(format!(
+                "{name} gives everything as it was published; {repaired} frames are repaired"
+            ));
             if graceful && repaired == 0 {
                 return Err(ChaosError::violation("what was damaged is not counted as repaired"));
             }
@@ -65,10 +66,17 @@ pub fn run(options: RunOptions) -> ScenarioResult {
 }
 
 /// Checks that the node's lanes still cover the ranges in `before`.
-fn check_not_truncated(harness: &Harness, victim: usize, before: &BTreeMap<String, LaneExtent>) -> Result<(), ChaosError> {
+fn check_not_truncated(
+    harness: &Harness,
+    victim: usize,
+    before: &BTreeMap<String, LaneExtent>,
+) -> Result<(), ChaosError> {
     let current = harness.extents(victim)?;
     for (lane, previous) in before {
-        if current.get(lane).is_none_or(|current| current.end < previous.end || current.start > previous.start) {
+        if current
+            .get(lane)
+            .is_none_or(|current| current.end < previous.end || current.start > previous.start)
+        {
             let (name, current) = (harness.node_name(victim), current.get(lane));
             return Err(ChaosError::violation(format!(
                 "{name} held {previous:?} of {lane}, and after the damage {current:?}"
@@ -79,11 +87,16 @@ fn check_not_truncated(harness: &Harness, victim: usize, before: &BTreeMap<Strin
 }
 
 /// Checks that the node reads the events after the damage and withholds the damaged ones.
-fn check_reads_past_damage(harness: &Harness, victim: usize, later_event: &EventOnDisk) -> Result<(), ChaosError> {
+fn check_reads_past_damage(
+    harness: &Harness,
+    victim: usize,
+    later_event: &EventOnDisk,
+) -> Result<(), ChaosError> {
     let name = harness.node_name(victim);
     let extents = harness.extents(victim)?;
-    let extent =
-        extents.get(&later_event.lane).ok_or_else(|| ChaosError::violation(format!("{name} has no such lane")))?;
+    let extent = extents
+        .get(&later_event.lane)
+        .ok_or_else(|| ChaosError::violation(format!("{name} has no such lane")))?;
     let read = harness.digest(victim, extent.lane, later_event.offset + 1, extent.end)?;
     if read.damaged.is_some() || read.events == 0 {
         return Err(ChaosError::violation(format!(
@@ -107,7 +120,11 @@ fn check_reads_past_damage(harness: &Harness, victim: usize, later_event: &Event
 }
 
 /// Corrupts a range that starts at an event, and returns an intact event after it.
-fn corrupt_middle(harness: &mut Harness, victim: usize, acked_at: Duration) -> Result<EventOnDisk, ChaosError> {
+fn corrupt_middle(
+    harness: &mut Harness,
+    victim: usize,
+    acked_at: Duration,
+) -> Result<EventOnDisk, ChaosError> {
     let located = harness.locate_events(victim, acked_at)?;
     // Pick the file with the most events, or the newest on a tie.
     let mut files: Vec<&[EventOnDisk]> = located.chunk_by(|a, b| a.file == b.file).collect();
@@ -122,7 +139,8 @@ fn corrupt_middle(harness: &mut Harness, victim: usize, acked_at: Duration) -> R
     let bytes = harness.rng.random_range(MIN_CORRUPT_BYTES..=MAX_CORRUPT_BYTES).min(max_bytes);
     overwrite_random(&first.file, first.file_offset, bytes, &mut harness.rng)?;
     let end = first.file_offset + bytes as u64;
-    let corrupted_events = events.iter().filter(|event| (first.file_offset..end).contains(&event.file_offset)).count();
+    let corrupted_events =
+        events.iter().filter(|event| (first.file_offset..end).contains(&event.file_offset)).count();
     harness.log_fault(format!(
         "on {}: {bytes} bytes are garbled in the middle of {}, with {corrupted_events} events of us in them and {} after them",
         harness.node_name(victim),

@@ -3,16 +3,18 @@
 //!
 //! A run passes only after its invariants have been checked, and every injected fault is counted.
 
+mod bit_flip;
 mod catalogue;
 mod clocks;
-mod cut_off;
+mod competing_leaders;
 mod corruption;
+mod cut_off;
 mod deposed;
 mod failover;
-mod fenced;
 mod failover_time;
-mod bit_flip;
+mod fenced;
 mod full_disk;
+mod harness;
 mod last_tail;
 mod lost_region;
 mod mid_file_corruption;
@@ -25,21 +27,19 @@ mod quorum;
 mod raft_files;
 mod raw;
 mod relayed;
-mod restored;
 mod replica_sets;
+mod restored;
 mod settling;
-mod harness;
 mod stopped;
 mod sync_error;
-mod competing_leaders;
 mod wan_down;
 mod wiped_disk;
 
 pub use catalogue::{Scenario, all};
 pub use harness::Harness;
 
-use crate::invariants::Verdict;
 use crate::error::ChaosError;
+use crate::invariants::Verdict;
 
 /// The options of one scenario run.
 #[derive(Clone, Copy, Debug)]

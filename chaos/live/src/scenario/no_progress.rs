@@ -6,10 +6,10 @@
 
 use std::time::{Duration, Instant};
 
-use crate::record::Load;
-use crate::scenario::{ScenarioResult, RunOptions, Harness};
-use crate::error::ChaosError;
 use crate::cluster::ClusterSpec;
+use crate::error::ChaosError;
+use crate::record::Load;
+use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 /// Large enough for handshakes, acks and pings, but not for batches.
 const MAX_PACKET_BYTES: usize = 250;
@@ -85,7 +85,9 @@ fn wait_links_live(harness: &Harness, eu: usize) -> Result<(), ChaosError> {
         || is_relayed(harness, eu)
     {
         if Instant::now() > deadline {
-            return Err(ChaosError::violation(format!("the links of eu are not live within {CATCH_UP_TIMEOUT:?}")));
+            return Err(ChaosError::violation(format!(
+                "the links of eu are not live within {CATCH_UP_TIMEOUT:?}"
+            )));
         }
         std::thread::sleep(Duration::from_millis(100));
     }
@@ -99,5 +101,7 @@ fn is_relayed(harness: &Harness, eu: usize) -> bool {
         line.contains("region=us")
             && (line.contains("the link is connected") || line.contains("the origin is reachable again"))
     };
-    log.lines().rfind(is_link_event).is_none_or(|line| line.contains("through=") && !line.contains("through=us"))
+    log.lines()
+        .rfind(is_link_event)
+        .is_none_or(|line| line.contains("through=") && !line.contains("through=us"))
 }

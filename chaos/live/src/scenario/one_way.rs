@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
+use crate::cluster::DiskKind;
+use crate::error::ChaosError;
 use crate::record::Load;
 use crate::scenario::quorum::{US, three_node_spec};
-use crate::scenario::{ScenarioResult, RunOptions, Harness};
-use crate::error::ChaosError;
-use crate::cluster::DiskKind;
+use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 const PARTITION_DURATION: Duration = Duration::from_secs(10);
 const SHORT_PARTITION_DURATION: Duration = Duration::from_secs(6);
@@ -18,7 +18,8 @@ const MAX_EPOCH_INCREASE: u32 = 4;
 
 pub fn run(options: RunOptions) -> ScenarioResult {
     Harness::run(options, three_node_spec(DiskKind::Plain), Load::default(), |harness| {
-        let (duration, mut violations) = (if options.short { SHORT_PARTITION_DURATION } else { PARTITION_DURATION }, Vec::new());
+        let (duration, mut violations) =
+            (if options.short { SHORT_PARTITION_DURATION } else { PARTITION_DURATION }, Vec::new());
         for round in 0..options.rounds(6, 2) as usize {
             let leadership = harness.wait_healthy()?;
             let leader = leadership.top_leader().ok_or_else(|| ChaosError::violation("nobody leads"))?;
@@ -50,7 +51,8 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             let after = harness.wait_healthy()?.epochs();
             let recovery_stall = harness.wait_acks_resume(healed, Duration::from_secs(30))?;
             let increases = after.iter().map(|(shard, epoch)| epoch - before.get(shard).unwrap_or(epoch));
-            let (max_increase, changed) = (increases.clone().max().unwrap_or(0), increases.filter(|increase| *increase > 0).count());
+            let (max_increase, changed) =
+                (increases.clone().max().unwrap_or(0), increases.filter(|increase| *increase > 0).count());
             harness.log_step(format!(
                 "healed: {:.2} s without an ack; {changed} shards in new epochs, at most {max_increase} further",
                 recovery_stall.as_secs_f64()

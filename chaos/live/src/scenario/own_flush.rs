@@ -3,14 +3,14 @@
 
 use std::time::{Duration, Instant};
 
+use crate::cluster::DiskKind;
 use crate::disk::{PowerLoss, ReleaseMode};
+use crate::error::ChaosError;
 use crate::record::Load;
 use crate::scenario::power::VOLUME_FILES;
 use crate::scenario::producers::block_volume_sync;
 use crate::scenario::quorum::{US, three_node_spec};
-use crate::scenario::{ScenarioResult, RunOptions, Harness};
-use crate::error::ChaosError;
-use crate::cluster::DiskKind;
+use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 const SYNC_BLOCK_DURATION: Duration = Duration::from_millis(600);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -42,7 +42,9 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             let deadline = Instant::now() + Duration::from_secs(4);
             while Instant::now() < deadline {
                 let led_now = harness.cluster.leadership(US)?.led_by(leader);
-                let old = led_now.iter().find(|(shard, epoch)| led_before.get(shard).is_some_and(|old| old >= epoch));
+                let old = led_now
+                    .iter()
+                    .find(|(shard, epoch)| led_before.get(shard).is_some_and(|old| old >= epoch));
                 if let Some((shard, epoch)) = old {
                     return Err(ChaosError::violation(format!(
                         "{name} leads shard {shard} in epoch {epoch} again, as before it died"

@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 
 use rand::RngExt as _;
 
+use crate::cluster::{ClusterSpec, DiskKind};
 use crate::disk::{PowerLoss, ReleaseMode};
+use crate::error::ChaosError;
 use crate::record::Load;
 use crate::scenario::quorum::US;
-use crate::scenario::{ScenarioResult, RunOptions, Harness};
-use crate::error::ChaosError;
-use crate::cluster::{DiskKind, ClusterSpec};
+use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 /// Path pattern that matches the volume's data files.
 pub(super) const VOLUME_FILES: &str = "volume/volume-";
@@ -132,7 +132,10 @@ pub fn torn_tail(options: RunOptions) -> ScenarioResult {
             let power = harness.cluster.node(victim).power_fs()?;
             let unsynced = power.unsynced_bytes(VOLUME_FILES);
             power.lose_power(PowerLoss::Some(seed))?;
-            harness.log_fault(format!("{} torn within a round of {unsynced} bytes", harness.cluster.node(victim).name));
+            harness.log_fault(format!(
+                "{} torn within a round of {unsynced} bytes",
+                harness.cluster.node(victim).name
+            ));
             harness.restart(&[victim])?;
             harness.wait_acks(30)?;
         }
@@ -153,7 +156,8 @@ pub fn before_sync(options: RunOptions) -> ScenarioResult {
             if unsynced == 0 {
                 return Err(ChaosError::tool("a node that was killed within a sync left nothing unsynced"));
             }
-            harness.log_fault(format!("{} killed before its sync: {unsynced} bytes in the page cache", region));
+            harness
+                .log_fault(format!("{} killed before its sync: {unsynced} bytes in the page cache", region));
             harness.restart(&[victim])?;
             // Everything that the node serves and acknowledges now must survive losing the page cache.
             harness.wait_region_acks(&region, 5, Duration::from_secs(60))?;
@@ -183,7 +187,9 @@ pub fn before_sync_replicated(options: RunOptions) -> ScenarioResult {
             for victim in &victims {
                 unsynced += harness.cluster.node(*victim).power_fs()?.unsynced_bytes(VOLUME_FILES);
             }
-            harness.log_fault(format!("two of three killed before their sync: {unsynced} bytes in the page caches"));
+            harness.log_fault(format!(
+                "two of three killed before their sync: {unsynced} bytes in the page caches"
+            ));
             harness.restart(&victims)?;
             // Everything served and acknowledged now must survive losing the page cache.
             harness.wait_region_acks("us", 20, Duration::from_secs(60))?;

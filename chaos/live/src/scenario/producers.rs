@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 
 use meridian_sdk::v1::Producer;
 
+use crate::cluster::{ClusterSpec, DiskKind};
 use crate::disk::{PowerLoss, ReleaseMode};
+use crate::error::ChaosError;
 use crate::record::Load;
 use crate::scenario::raw::{BatchResult, LaneOffset, RawClient};
-use crate::scenario::{ScenarioResult, RunOptions, Harness};
-use crate::error::ChaosError;
-use crate::cluster::{DiskKind, ClusterSpec};
+use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 const EVENTS_PER_BATCH: u64 = 3;
 const VOLUME_FILES: &str = "volume/volume-";
@@ -19,7 +19,11 @@ pub(super) fn expect_acked(result: BatchResult) -> Result<Vec<LaneOffset>, Chaos
     result.map_err(|rejection| ChaosError::violation(format!("a producer in order is refused: {rejection}")))
 }
 
-pub(super) fn check_same_positions(label: &str, first: &[LaneOffset], retried: &[LaneOffset]) -> Result<(), ChaosError> {
+pub(super) fn check_same_positions(
+    label: &str,
+    first: &[LaneOffset],
+    retried: &[LaneOffset],
+) -> Result<(), ChaosError> {
     if first == retried {
         Ok(())
     } else {
@@ -48,7 +52,11 @@ pub fn retry(options: RunOptions) -> ScenarioResult {
             }
             harness.log_fault("us restarts between a batch and its retry");
             harness.restart(&[us])?;
-            check_same_positions("a retry over a restart", &first, &expect_acked(raw.publish(harness, &batch)?)?)?;
+            check_same_positions(
+                "a retry over a restart",
+                &first,
+                &expect_acked(raw.publish(harness, &batch)?)?,
+            )?;
 
             // Send a retry while the original is still uncommitted.
             let batch = raw.batch(&harness.recorder, producer(sequence), EVENTS_PER_BATCH);
@@ -62,7 +70,11 @@ pub fn retry(options: RunOptions) -> ScenarioResult {
             }
             harness.cluster.node(us).power_fs()?.release_syncs(ReleaseMode::Sync);
             let original = expect_acked(harness.cluster.clients.join(original)??)?;
-            check_same_positions("both tries", &original, &expect_acked(harness.cluster.clients.join(duplicate)??)?)?;
+            check_same_positions(
+                "both tries",
+                &original,
+                &expect_acked(harness.cluster.clients.join(duplicate)??)?,
+            )?;
 
             // Lose power while a batch is in flight, so that its outcome is unknown, then retry it.
             let batch = raw.batch(&harness.recorder, producer(sequence), EVENTS_PER_BATCH);
@@ -80,7 +92,11 @@ pub fn retry(options: RunOptions) -> ScenarioResult {
             harness.log_fault("power is lost under a batch");
             harness.restart(&[us])?;
             let first = expect_acked(raw.publish(harness, &batch)?)?;
-            check_same_positions("a retry of what was lost", &first, &expect_acked(raw.publish(harness, &batch)?)?)?;
+            check_same_positions(
+                "a retry of what was lost",
+                &first,
+                &expect_acked(raw.publish(harness, &batch)?)?,
+            )?;
         }
         Ok(())
     })
@@ -108,12 +124,15 @@ pub fn older_epoch(options: RunOptions) -> ScenarioResult {
         for round in 0..options.rounds(4, 1) {
             let (id, epoch) = raw.init_producer(harness)?;
             let send = |harness: &Harness, epoch, sequence| {
-                let batch = raw.batch(&harness.recorder, Some(Producer { id, epoch, sequence }), EVENTS_PER_BATCH);
+                let batch =
+                    raw.batch(&harness.recorder, Some(Producer { id, epoch, sequence }), EVENTS_PER_BATCH);
                 raw.publish(harness, &batch)
             };
             expect_acked(send(harness, epoch, 0)?)?;
             expect_acked(send(harness, epoch + 1, 0)?)?;
-            for (restart, sequence) in [(false, EVENTS_PER_BATCH as i32), (true, EVENTS_PER_BATCH as i32), (false, 0)] {
+            for (restart, sequence) in
+                [(false, EVENTS_PER_BATCH as i32), (true, EVENTS_PER_BATCH as i32), (false, 0)]
+            {
                 if restart && round % 2 == 0 {
                     harness.cluster.kill(&[us])?;
                     harness.restart(&[us])?;
@@ -121,7 +140,9 @@ pub fn older_epoch(options: RunOptions) -> ScenarioResult {
                 harness.log_fault(format!("a producer of epoch {epoch} where {} is at work", epoch + 1));
                 match send(harness, epoch, sequence)? {
                     Err(rejection) if rejection.contains("FENCED") => {}
-                    other => return Err(ChaosError::violation(format!("an older epoch is answered by {other:?}"))),
+                    other => {
+                        return Err(ChaosError::violation(format!("an older epoch is answered by {other:?}")));
+                    }
                 }
             }
             expect_acked(send(harness, epoch + 1, EVENTS_PER_BATCH as i32)?)?;

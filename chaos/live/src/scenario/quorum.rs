@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
+use crate::cluster::{ClusterSpec, DiskKind, Leadership};
+use crate::error::ChaosError;
 use crate::invariants::longest_stall;
 use crate::scenario::Harness;
-use crate::error::ChaosError;
-use crate::cluster::{DiskKind, Leadership, ClusterSpec};
 
 /// Number of the region that has several nodes.
 pub const US: u8 = 1;
@@ -48,7 +48,11 @@ impl Harness {
     ///
     /// # Errors
     /// Fails on timeout.
-    pub(super) fn wait_acks_resume(&self, since: Duration, timeout: Duration) -> Result<Duration, ChaosError> {
+    pub(super) fn wait_acks_resume(
+        &self,
+        since: Duration,
+        timeout: Duration,
+    ) -> Result<Duration, ChaosError> {
         let deadline = Instant::now() + timeout;
         loop {
             let now = self.recorder.elapsed();

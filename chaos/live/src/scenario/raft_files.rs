@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 
 use rand::RngExt as _;
 
-use crate::disk::{truncate_tail, flip_bit};
+use crate::cluster::DiskKind;
+use crate::disk::{flip_bit, truncate_tail};
+use crate::error::{ChaosError, Context as _};
 use crate::record::Load;
 use crate::scenario::quorum::three_node_spec;
-use crate::scenario::{ScenarioResult, RunOptions, Harness};
+use crate::scenario::{Harness, RunOptions, ScenarioResult};
 use crate::shell::run as shell;
-use crate::error::{Context as _, ChaosError};
-use crate::cluster::DiskKind;
 
 /// The corruption for each round: the file, and whether to truncate it instead of flipping a bit.
 const CORRUPTIONS: [(&str, bool); 4] = [("anchor", false), ("log", true), ("anchor", true), ("log", false)];
@@ -25,14 +25,14 @@ pub fn run(options: RunOptions) -> ScenarioResult {
         for round in 0..options.rounds(8, 2) as usize {
             harness.wait_healthy()?;
             let victim = round % 3;
-            let (name, data) = (harness.cluster.node(victim).name.clone(), harness.cluster.node(victim).data_dir());
+            let (name, data) =
+                (harness.cluster.node(victim).name.clone(), harness.cluster.node(victim).data_dir());
             let since = harness.recorder.elapsed();
             harness.cluster.kill(&[victim])?;
             let (dir, backup) = (data.join("placement"), data.with_extension("aside"));
             shell("cp", &["-a", &dir.to_string_lossy(), &backup.to_string_lossy()])?;
             let (file_kind, truncate) = CORRUPTIONS[round % CORRUPTIONS.len()];
-            let file =
-                if file_kind == "anchor" { dir.join("anchor") } else { newest_log(&dir.join("log"))? };
+            let file = if file_kind == "anchor" { dir.join("anchor") } else { newest_log(&dir.join("log"))? };
             let len = std::fs::metadata(&file).context(file.display())?.len();
             let description = if truncate {
                 let bytes = harness.rng.random_range(1..=len.min(64));
@@ -47,14 +47,19 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             let deadline = Instant::now() + EXIT_TIMEOUT;
             while Instant::now() < deadline && harness.cluster.node_mut(victim).is_running() {
                 if matches!(harness.cluster.admin_get(victim, "/readyz"), Ok((200, _))) {
-                    return Err(ChaosError::violation(format!("{name} serves with a damaged {file_kind}: {description}")));
+                    return Err(ChaosError::violation(format!(
+                        "{name} serves with a damaged {file_kind}: {description}"
+                    )));
                 }
                 std::thread::sleep(Duration::from_millis(50));
             }
             if harness.cluster.node_mut(victim).is_running() {
-                return Err(ChaosError::violation(format!("{name} does not end: {description} of its {file_kind}")));
+                return Err(ChaosError::violation(format!(
+                    "{name} does not end: {description} of its {file_kind}"
+                )));
             }
-            let (log, exit) = (harness.cluster.node(victim).log_tail(), harness.cluster.node(victim).last_exit());
+            let (log, exit) =
+                (harness.cluster.node(victim).log_tail(), harness.cluster.node(victim).last_exit());
             let reason = log.lines().rfind(|line| line.contains("damaged") || line.contains("orrupt"));
             harness.log_step(format!("{exit:?}: {reason:?}"));
             // The node must exit deliberately and log the reason, so that an operator knows what to do.
@@ -102,6 +107,7 @@ fn list_data_files(dir: &Path) -> Result<Vec<(PathBuf, u64)>, ChaosError> {
 /// Returns the newest non-empty RocksDB write-ahead log.
 fn newest_log(dir: &Path) -> Result<PathBuf, ChaosError> {
     let files = std::fs::read_dir(dir).context(dir.display())?.flatten().map(|entry| entry.path());
-    let logs = files.filter(|path| path.extension().is_some_and(|extension| extension == "log") && file_size(path) > 0);
+    let logs = files
+        .filter(|path| path.extension().is_some_and(|extension| extension == "log") && file_size(path) > 0);
     logs.max().ok_or_else(|| ChaosError::tool(format!("{} holds no log", dir.display())))
 }

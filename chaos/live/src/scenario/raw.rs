@@ -5,17 +5,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use meridian_sdk::ApiError;
-use meridian_sdk::v1::event_result::Result as EventAnswer;
+use meridian_sdk::v1::event_result::Result as EventOutcome;
 use meridian_sdk::v1::event_service_client::EventServiceClient;
 use meridian_sdk::v1::{Event, InitProducerRequest, Producer, PublishRequest, StreamRef};
 use meridian_types::Lane;
 use tokio::task::JoinHandle;
 use tonic::transport::Endpoint;
 
-use crate::record::{RAW_PADDING, Recorder, EntryKind, lane_name};
+use crate::error::{ChaosError, Context as _};
+use crate::record::{EntryKind, RAW_PADDING, Recorder, lane_name};
 use crate::scenario::Harness;
 use crate::scenario::harness::STREAM;
-use crate::error::{Context as _, ChaosError};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(40);
 /// Publisher number in event IDs. The SDK publisher uses 0.
@@ -46,7 +46,10 @@ impl RawClient {
         let endpoint = harness.cluster.endpoints(region).into_iter().next();
         let endpoint = endpoint.ok_or_else(|| ChaosError::tool("a region without nodes"))?;
         let history_len = harness.recorder.entries()?.len();
-        let name = format!("{}/{RAW_PUBLISHER_NUMBER}-{history_len}", harness.cluster.regions()[usize::from(region) - 1]);
+        let name = format!(
+            "{}/{RAW_PUBLISHER_NUMBER}-{history_len}",
+            harness.cluster.regions()[usize::from(region) - 1]
+        );
         Ok(Self { endpoint, name, next_event: AtomicU64::new(0) })
     }
 
@@ -167,7 +170,9 @@ async fn publish(
     recorder: Recorder,
 ) -> BatchResult {
     let outcome: BatchResult = match client.publish(batch.request).await {
-        Ok(response) => response.into_inner().results.into_iter().map(|result| to_lane_offset(result.result)).collect(),
+        Ok(response) => {
+            response.into_inner().results.into_iter().map(|result| to_lane_offset(result.result)).collect()
+        }
         Err(status) => {
             Err(ApiError::from_status(&status).map_or_else(|| status.to_string(), |error| error.to_string()))
         }
@@ -186,16 +191,16 @@ async fn connect(endpoint: String) -> Result<EventServiceClient<tonic::transport
     Ok(EventServiceClient::new(channel))
 }
 
-fn to_lane_offset(response: Option<EventAnswer>) -> Result<LaneOffset, String> {
+fn to_lane_offset(response: Option<EventOutcome>) -> Result<LaneOffset, String> {
     match response {
-        Some(EventAnswer::Position(position)) => {
+        Some(EventOutcome::Position(position)) => {
             let lane = position.lane.as_ref().map(Lane::try_from);
             match lane {
                 Some(Ok(lane)) => Ok((lane_name(&lane), position.offset)),
                 _ => Err("a position without a lane".to_owned()),
             }
         }
-        Some(EventAnswer::Error(error)) => Err(format!("{}: {}", error.reason, error.message)),
+        Some(EventOutcome::Error(error)) => Err(format!("{}: {}", error.reason, error.message)),
         None => Err("an answer that says nothing".to_owned()),
     }
 }

@@ -3,10 +3,10 @@
 
 use std::time::{Duration, Instant};
 
-use crate::record::{Load, EntryKind};
-use crate::scenario::{ScenarioResult, RunOptions, Harness};
-use crate::error::ChaosError;
 use crate::cluster::ClusterSpec;
+use crate::error::ChaosError;
+use crate::record::{EntryKind, Load};
+use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 /// Time to detect the dead connection, fail to reach the origin and switch to another region.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(45);
@@ -39,7 +39,8 @@ pub fn run(options: RunOptions) -> ScenarioResult {
                 let deadline = Instant::now() + Duration::from_secs(5);
                 harness.wait_consumed(&names[1 - index], &names[index], number, deadline)?;
             }
-            let passed_after = harness.cluster.relay.stats(a, b).passed + harness.cluster.relay.stats(b, a).passed;
+            let passed_after =
+                harness.cluster.relay.stats(a, b).passed + harness.cluster.relay.stats(b, a).passed;
             if passed_after != passed {
                 return Err(ChaosError::tool("packets passed a link that is cut"));
             }
@@ -59,7 +60,8 @@ pub fn run(options: RunOptions) -> ScenarioResult {
                     std::thread::sleep(Duration::from_millis(100));
                 }
             }
-            harness.log_step(format!("both have them from their origins again after {:.1?}", healed.elapsed()));
+            harness
+                .log_step(format!("both have them from their origins again after {:.1?}", healed.elapsed()));
         }
         Ok(())
     })
@@ -87,7 +89,13 @@ impl Harness {
 
     /// Waits until the consumer in `consumer_region` receives event `number`, or a later one, from the publisher in
     /// `origin_region`.
-    fn wait_consumed(&self, consumer_region: &str, origin_region: &str, number: u64, deadline: Instant) -> Result<(), ChaosError> {
+    fn wait_consumed(
+        &self,
+        consumer_region: &str,
+        origin_region: &str,
+        number: u64,
+        deadline: Instant,
+    ) -> Result<(), ChaosError> {
         let prefix = format!("{origin_region}/0/");
         let is_match = |kind: &EntryKind| match kind {
             EntryKind::Seen { consumer, id, .. } if consumer == consumer_region => id
@@ -98,7 +106,9 @@ impl Harness {
         };
         while self.recorder.count(is_match) == 0 {
             if Instant::now() > deadline {
-                return Err(ChaosError::violation(format!("{consumer_region} is given nothing new of {origin_region}")));
+                return Err(ChaosError::violation(format!(
+                    "{consumer_region} is given nothing new of {origin_region}"
+                )));
             }
             std::thread::sleep(Duration::from_millis(100));
         }

@@ -10,11 +10,11 @@ use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 use tonic::transport::Endpoint;
 
+use crate::cluster::{ClusterSpec, DiskKind, Leadership};
+use crate::error::{ChaosError, Context as _};
 use crate::record::Load;
 use crate::scenario::quorum::US;
-use crate::scenario::{ScenarioResult, RunOptions, Harness};
-use crate::error::{Context as _, ChaosError};
-use crate::cluster::{DiskKind, Leadership, ClusterSpec};
+use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 /// One more than the replication factor.
 const NODES: u8 = 4;
@@ -46,7 +46,8 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             if round % 2 == 1 {
                 // Kill a node other than the drained one, so that each set keeps a majority.
                 let others = harness.other_nodes(victim);
-                let killed = *others.choose(&mut harness.rng).ok_or_else(|| ChaosError::tool("no other node"))?;
+                let killed =
+                    *others.choose(&mut harness.rng).ok_or_else(|| ChaosError::tool("no other node"))?;
                 harness.sleep_random(1500);
                 harness.cluster.kill(&[killed])?;
                 harness.log_fault(format!("{} is killed meanwhile", harness.node_name(killed)));
@@ -54,7 +55,9 @@ pub fn run(options: RunOptions) -> ScenarioResult {
                 harness.restart(&[killed])?;
             }
             let started = Instant::now();
-            wait_for(harness, "the drained node still holds shards", |leadership| replica_count(leadership, victim) == 0)?;
+            wait_for(harness, "the drained node still holds shards", |leadership| {
+                replica_count(leadership, victim) == 0
+            })?;
             harness.log_step(format!("it holds nothing after {:.1?}", started.elapsed()));
             submit(harness, AdminRequest::Drain { node: victim as u32 + 1, undo: true })?;
             for _ in 0..options.rounds(4, 2) {
@@ -73,7 +76,9 @@ pub(super) fn retire_one(harness: &mut Harness) -> Result<(), ChaosError> {
     let nodes = harness.cluster.nodes_of(US);
     let spare = *nodes.last().ok_or_else(|| ChaosError::tool("there is no node"))?;
     submit(harness, AdminRequest::Drain { node: spare as u32 + 1, undo: false })?;
-    wait_for(harness, "the drained node still holds shards", |leadership| replica_count(leadership, spare) == 0)?;
+    wait_for(harness, "the drained node still holds shards", |leadership| {
+        replica_count(leadership, spare) == 0
+    })?;
     harness.wait_healthy()?;
     harness.cluster.retire(spare)?;
     harness.log_step(format!("{} is drained and ends", harness.node_name(spare)));
@@ -82,42 +87,50 @@ pub(super) fn retire_one(harness: &mut Harness) -> Result<(), ChaosError> {
 
 /// Alternates the replication factor between three and five.
 pub fn three_to_five(options: RunOptions) -> ScenarioResult {
-    Harness::run(options, ClusterSpec::quorum(MAX_REPLICAS as u8, DiskKind::Plain), Load::default(), |harness| {
-        harness.wait_healthy()?;
-        let since = harness.recorder.elapsed();
-        let rounds = options.rounds(6, 1);
-        // End with five replicas, so that every node has every shard.
-        for round in 0..2 * rounds + 1 {
-            let replicas = if round % 2 == 0 { MAX_REPLICAS } else { MIN_REPLICAS };
-            submit(harness, AdminRequest::Replicas(replicas))?;
-            harness.log_fault(format!("each shard is to have {replicas} replicas"));
-            let started = Instant::now();
-            if round % 3 > 0 {
-                let nodes = harness.cluster.nodes_of(US);
-                let killed = *nodes.choose(&mut harness.rng).ok_or_else(|| ChaosError::tool("no node"))?;
-                harness.sleep_random(3000);
-                harness.cluster.kill(&[killed])?;
-                harness.log_fault(format!("{} is killed meanwhile", harness.node_name(killed)));
-                harness.sleep_random(3000);
-                harness.restart(&[killed])?;
+    Harness::run(
+        options,
+        ClusterSpec::quorum(MAX_REPLICAS as u8, DiskKind::Plain),
+        Load::default(),
+        |harness| {
+            harness.wait_healthy()?;
+            let since = harness.recorder.elapsed();
+            let rounds = options.rounds(6, 1);
+            // End with five replicas, so that every node has every shard.
+            for round in 0..2 * rounds + 1 {
+                let replicas = if round % 2 == 0 { MAX_REPLICAS } else { MIN_REPLICAS };
+                submit(harness, AdminRequest::Replicas(replicas))?;
+                harness.log_fault(format!("each shard is to have {replicas} replicas"));
+                let started = Instant::now();
+                if round % 3 > 0 {
+                    let nodes = harness.cluster.nodes_of(US);
+                    let killed =
+                        *nodes.choose(&mut harness.rng).ok_or_else(|| ChaosError::tool("no node"))?;
+                    harness.sleep_random(3000);
+                    harness.cluster.kill(&[killed])?;
+                    harness.log_fault(format!("{} is killed meanwhile", harness.node_name(killed)));
+                    harness.sleep_random(3000);
+                    harness.restart(&[killed])?;
+                }
+                wait_for(harness, "a shard has not as many replicas as it should", |leadership| {
+                    let mut rows = leadership.reports.values().flatten();
+                    leadership.reports.len() == MAX_REPLICAS as usize
+                        && rows.all(|row| row.members.len() == replicas as usize && !row.changing)
+                })?;
+                harness.log_step(format!("they have, after {:.1?}", started.elapsed()));
             }
-            wait_for(harness, "a shard has not as many replicas as it should", |leadership| {
-                let mut rows = leadership.reports.values().flatten();
-                leadership.reports.len() == MAX_REPLICAS as usize
-                    && rows.all(|row| row.members.len() == replicas as usize && !row.changing)
-            })?;
-            harness.log_step(format!("they have, after {:.1?}", started.elapsed()));
-        }
-        let stall = harness.wait_acks_resume(since, Duration::from_secs(30))?;
-        harness.log_stall("in all of it", stall);
-        harness.wait_healthy().map(drop)
-    })
+            let stall = harness.wait_acks_resume(since, Duration::from_secs(30))?;
+            harness.log_stall("in all of it", stall);
+            harness.wait_healthy().map(drop)
+        },
+    )
 }
 
 /// Counts the replicas on the node at `index`.
 fn replica_count(leadership: &Leadership, index: usize) -> usize {
-    let newest =
-        leadership.reports.values().max_by_key(|shards| shards.iter().map(|shard| shard.version).sum::<u32>());
+    let newest = leadership
+        .reports
+        .values()
+        .max_by_key(|shards| shards.iter().map(|shard| shard.version).sum::<u32>());
     let shards = newest.into_iter().flatten();
     shards.filter(|shard| shard.members.contains(&(index as u32 + 1))).count()
 }
@@ -145,7 +158,11 @@ fn move_one(harness: &mut Harness) -> Result<(), ChaosError> {
     if wait_for_acks { harness.wait_region_acks("us", 20, Duration::from_secs(20)) } else { Ok(()) }
 }
 
-pub(super) fn wait_for(harness: &Harness, label: &str, condition: impl Fn(&Leadership) -> bool) -> Result<(), ChaosError> {
+pub(super) fn wait_for(
+    harness: &Harness,
+    label: &str,
+    condition: impl Fn(&Leadership) -> bool,
+) -> Result<(), ChaosError> {
     let deadline = Instant::now() + CHANGE_TIMEOUT;
     while !condition(&harness.cluster.leadership(US)?) {
         if Instant::now() > deadline {

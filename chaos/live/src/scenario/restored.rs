@@ -12,15 +12,15 @@ use meridian_sdk::v1::GetTopologyRequest;
 use meridian_sdk::v1::cluster_service_client::ClusterServiceClient;
 use rand::seq::SliceRandom as _;
 
+use crate::cluster::{ClusterSpec, CommandOutput};
+use crate::error::{ChaosError, Context as _};
 use crate::invariants::AcceptedLoss;
-use crate::record::{Load, StoredEvent, EntryKind, read_node};
+use crate::record::{EntryKind, Load, StoredEvent, read_node};
+use crate::scenario::harness::{PARTITIONS, STREAM};
 use crate::scenario::quorum::US;
 use crate::scenario::raw::RawClient;
-use crate::scenario::harness::{PARTITIONS, STREAM};
-use crate::scenario::{ScenarioResult, RunOptions, Harness};
+use crate::scenario::{Harness, RunOptions, ScenarioResult};
 use crate::shell::run as shell;
-use crate::error::{Context as _, ChaosError};
-use crate::cluster::{ClusterSpec, CommandOutput};
 
 /// Number of the region's nodes that lose their disks.
 const LOST_DISKS: usize = 2;
@@ -66,7 +66,10 @@ pub fn under_load(options: RunOptions) -> ScenarioResult {
             let started = Instant::now();
             let (first, second) = restore_concurrently(harness, &loss)?;
             if !first.success && !second.success {
-                return Err(ChaosError::violation(format!("it is not restored: {}\n{}", first.text, second.text)));
+                return Err(ChaosError::violation(format!(
+                    "it is not restored: {}\n{}",
+                    first.text, second.text
+                )));
             }
             check_new_incarnation(harness, &loss, started)?;
             lost_nodes.extend(loss.nodes.iter().copied());
@@ -96,7 +99,9 @@ pub fn without_wan(options: RunOptions) -> ScenarioResult {
             check_read_only(harness, &loss)?;
         }
         if harness.region_acks("us") > acks {
-            return Err(ChaosError::violation("a region without its majority and without a catalog acknowledges"));
+            return Err(ChaosError::violation(
+                "a region without its majority and without a catalog acknowledges",
+            ));
         }
         harness.cluster.relay.update_all(|profile| profile.up = true);
         harness.log_step("the WAN is back");
@@ -126,18 +131,20 @@ fn lose_disks(harness: &mut Harness, nodes: Vec<usize>) -> Result<DiskLoss, Chao
     std::thread::sleep(Duration::from_millis(500));
     let ended_at = harness.recorder.elapsed().as_micros() as u64;
     harness.expect_no_acks(NO_ACK_PERIOD)?;
-    let (origin, mut surviving, mut left) = (format!("r{US}.{incarnation}"), BTreeMap::new(), BTreeMap::new());
+    let (origin, mut surviving, mut left) =
+        (format!("r{US}.{incarnation}"), BTreeMap::new(), BTreeMap::new());
     for index in harness.cluster.active_nodes() {
         let read = read_node(&harness.cluster, index, STREAM, READ_TIMEOUT)?;
         if let Some(error) = read.error {
-            return Err(ChaosError::violation(format!("{} is not read to its end: {error}", harness.node_name(index))));
+            return Err(ChaosError::violation(format!(
+                "{} is not read to its end: {error}",
+                harness.node_name(index)
+            )));
         }
         if harness.cluster.node(index).location().0 == US {
             left.clone_from(&read.lanes);
         }
-        for (lane, rows) in
-            read.lanes.into_iter().filter(|(lane, _)| lane.ends_with(&format!("@{origin}")))
-        {
+        for (lane, rows) in read.lanes.into_iter().filter(|(lane, _)| lane.ends_with(&format!("@{origin}"))) {
             let longest: &mut Vec<StoredEvent> = surviving.entry(lane).or_default();
             if rows.len() > longest.len() {
                 *longest = rows;
@@ -180,7 +187,10 @@ fn restore(harness: &Harness, loss: &DiskLoss) -> Result<CommandOutput, ChaosErr
 }
 
 /// Runs two restores concurrently. Only one new incarnation may result, whatever the second command reports.
-fn restore_concurrently(harness: &Harness, loss: &DiskLoss) -> Result<(CommandOutput, CommandOutput), ChaosError> {
+fn restore_concurrently(
+    harness: &Harness,
+    loss: &DiskLoss,
+) -> Result<(CommandOutput, CommandOutput), ChaosError> {
     std::thread::scope(|scope| {
         let second = scope.spawn(|| restore(harness, loss));
         let first = restore(harness, loss);
@@ -191,7 +201,10 @@ fn restore_concurrently(harness: &Harness, loss: &DiskLoss) -> Result<(CommandOu
 
 fn expect_rejected(label: &str, output: &CommandOutput, reason: &str) -> Result<(), ChaosError> {
     if output.success || !output.text.contains(reason) {
-        return Err(ChaosError::violation(format!("{label} should be refused with {reason}:\n{}", output.text)));
+        return Err(ChaosError::violation(format!(
+            "{label} should be refused with {reason}:\n{}",
+            output.text
+        )));
     }
     Ok(())
 }
@@ -251,8 +264,7 @@ fn check_new_incarnation(harness: &mut Harness, loss: &DiskLoss, started: Instan
     let deadline = Instant::now() + RESUME_TIMEOUT;
     for partition in 0..PARTITIONS {
         let lane = format!("{partition}@{origin}");
-        let is_new_ack =
-            |kind: &EntryKind| matches!(kind, EntryKind::Ack { lane: acked_lane, duplicate: false, .. } if *acked_lane == lane);
+        let is_new_ack = |kind: &EntryKind| matches!(kind, EntryKind::Ack { lane: acked_lane, duplicate: false, .. } if *acked_lane == lane);
         while harness.recorder.count(is_new_ack) < 20 {
             if Instant::now() > deadline {
                 return Err(ChaosError::violation(format!("nothing is acknowledged in {lane}")));
@@ -328,7 +340,9 @@ fn expect_no_acks_until(harness: &mut Harness, nodes: &[usize], deadline: Instan
     }
     match first {
         None => Ok(()),
-        Some(first) => Err(ChaosError::violation(format!("{acked} events are acknowledged, the first by {first}"))),
+        Some(first) => {
+            Err(ChaosError::violation(format!("{acked} events are acknowledged, the first by {first}")))
+        }
     }
 }
 
@@ -345,7 +359,8 @@ enum Workaround {
 
 fn try_workaround(harness: &mut Harness, loss: &DiskLoss, workaround: Workaround) -> Result<(), ChaosError> {
     harness.log_fault(format!("the operator tries {workaround:?}"));
-    let nodes = if matches!(workaround, Workaround::NewNodes) { unused_spares(harness) } else { loss.nodes.clone() };
+    let nodes =
+        if matches!(workaround, Workaround::NewNodes) { unused_spares(harness) } else { loss.nodes.clone() };
     for index in &nodes {
         let data = harness.cluster.node(*index).data_dir();
         match workaround {
@@ -369,7 +384,11 @@ fn try_workaround(harness: &mut Harness, loss: &DiskLoss, workaround: Workaround
         let (_, endpoints) = cli_args(harness, &[]);
         let config = harness.cluster.node(*spare).config_path().to_string_lossy().into_owned();
         let arguments = ["node", "add", "--config", &config, "--endpoint", &endpoints];
-        expect_rejected("adding a node without a majority of the catalog", &harness.cluster.run_cli(&arguments)?, CATALOG_UNAVAILABLE)?;
+        expect_rejected(
+            "adding a node without a majority of the catalog",
+            &harness.cluster.run_cli(&arguments)?,
+            CATALOG_UNAVAILABLE,
+        )?;
     }
     expect_no_acks_until(harness, &nodes, deadline)?;
     for index in &nodes {

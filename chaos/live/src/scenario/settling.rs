@@ -9,17 +9,18 @@ use std::time::{Duration, Instant};
 
 use meridian_sdk::v1::StreamSettings;
 
-use crate::record::{Load, RecordingPublisher, Recorder, StoredEvent, EntryKind, read_lanes};
+use crate::cluster::{ClusterSpec, DiskKind};
+use crate::error::{ChaosError, Context as _};
+use crate::record::{EntryKind, Load, Recorder, RecordingPublisher, StoredEvent, read_lanes};
 use crate::scenario::power::{SLOW_SYNC_DELAY, VOLUME_FILES};
 use crate::scenario::quorum::US;
-use crate::scenario::{ScenarioResult, RunOptions, Harness};
-use crate::error::{Context as _, ChaosError};
-use crate::cluster::{DiskKind, ClusterSpec};
+use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 /// Path patterns of the syncs during which the node crashes, in turn. `None` is a random point.
 const CRASH_POINTS: [Option<&str>; 4] = [Some("index/"), Some("volume/stock-"), Some(VOLUME_FILES), None];
 /// Storage settings that settle a file as soon as any of its data is deleted.
-const IMMEDIATE_SETTLING: &[(&str, &str)] = &[("retention_check_every", "200ms"), ("dropped_leaves_within", "0s")];
+const IMMEDIATE_SETTLING: &[(&str, &str)] =
+    &[("retention_check_every", "200ms"), ("dropped_leaves_within", "0s")];
 /// The stream that retention trims to `RETENTION_BYTES` per lane. It shares files with the main stream.
 const TRIMMED_STREAM: &str = "short";
 const RETENTION_BYTES: u64 = 20 << 10;
@@ -40,7 +41,11 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             let crash_point = CRASH_POINTS[iteration % CRASH_POINTS.len()];
             // Restart the node, because it pauses after settling files but settles immediately at start-up.
             harness.cluster.kill(&[victim])?;
-            harness.cluster.node(victim).power_fs()?.slow_syncs(crash_point.map(|pattern| (pattern, SLOW_SYNC_DELAY)));
+            harness
+                .cluster
+                .node(victim)
+                .power_fs()?
+                .slow_syncs(crash_point.map(|pattern| (pattern, SLOW_SYNC_DELAY)));
             harness.cluster.launch(victim)?;
             wait_settled(harness, victim)?;
             match crash_point {
@@ -64,7 +69,11 @@ pub fn run(options: RunOptions) -> ScenarioResult {
                 }
                 None => {
                     harness.sleep_random(100);
-                    if loses_power { harness.cut_power(&[victim])? } else { harness.cluster.kill(&[victim])? }
+                    if loses_power {
+                        harness.cut_power(&[victim])?
+                    } else {
+                        harness.cluster.kill(&[victim])?
+                    }
                 }
             }
             harness.restart(&[victim])?;
@@ -99,8 +108,11 @@ impl TrimmedStream {
     fn start(harness: &Harness) -> Result<Self, ChaosError> {
         let endpoints = harness.cluster.endpoints(US);
         harness.cluster.clients.run(async move {
-            let settings =
-                StreamSettings { partitions: 2, retention_bytes: Some(RETENTION_BYTES), ..StreamSettings::default() };
+            let settings = StreamSettings {
+                partitions: 2,
+                retention_bytes: Some(RETENTION_BYTES),
+                ..StreamSettings::default()
+            };
             let admin = crate::cluster::client(endpoints, WAIT_TIMEOUT)?.admin();
             admin.create_stream(TRIMMED_STREAM, settings).await.context("creating a stream")
         })??;
@@ -124,7 +136,10 @@ impl TrimmedStream {
         }
         for region in 1..=harness.region_count() {
             let deadline = Instant::now() + WAIT_TIMEOUT;
-            let check = || read_lanes(&harness.cluster, region, TRIMMED_STREAM).and_then(|stored| check_newest_present(&stored, &acked));
+            let check = || {
+                read_lanes(&harness.cluster, region, TRIMMED_STREAM)
+                    .and_then(|stored| check_newest_present(&stored, &acked))
+            };
             // Retry, because a mirror may lag, and trimming during a read causes a gap.
             while let Err(error) = check() {
                 if Instant::now() > deadline {

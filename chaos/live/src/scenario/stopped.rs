@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
+use crate::cluster::DiskKind;
+use crate::error::ChaosError;
 use crate::record::Load;
+use crate::scenario::harness::PARTITIONS;
 use crate::scenario::quorum::three_node_spec;
 use crate::scenario::raw::RawClient;
-use crate::scenario::harness::PARTITIONS;
-use crate::scenario::{ScenarioResult, RunOptions, Harness};
-use crate::error::ChaosError;
-use crate::cluster::DiskKind;
+use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 const PAUSE_DURATION: Duration = Duration::from_secs(30);
 const SHORT_PAUSE_DURATION: Duration = Duration::from_secs(6);

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use crate::cluster::{ClusterSpec, DiskKind};
 use crate::disk::PowerLoss;
-use crate::record::Load;
-use crate::scenario::{ScenarioResult, RunOptions, Harness};
 use crate::error::ChaosError;
-use crate::cluster::{DiskKind, ClusterSpec};
+use crate::record::Load;
+use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 /// Paths whose syncs fail: the event log and the catalog's log.
 const SYNC_PATTERNS: [&str; 2] = ["volume/volume-", "catalog/"];

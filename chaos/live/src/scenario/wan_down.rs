@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use crate::record::Load;
-use crate::scenario::{ScenarioResult, RunOptions, Harness};
-use crate::error::ChaosError;
 use crate::cluster::ClusterSpec;
+use crate::error::ChaosError;
+use crate::record::Load;
+use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 /// Stands in for an outage of an hour.
 const OUTAGE_DURATION: Duration = Duration::from_secs(90);

@@ -3,10 +3,10 @@
 
 use std::time::{Duration, Instant};
 
-use crate::record::Load;
-use crate::scenario::{ScenarioResult, RunOptions, Harness};
-use crate::error::{Context as _, ChaosError};
 use crate::cluster::ClusterSpec;
+use crate::error::{ChaosError, Context as _};
+use crate::record::Load;
+use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 /// Time for which the rejected node is watched to confirm that it does not serve.
 const OBSERVE_DURATION: Duration = Duration::from_secs(12);
@@ -16,7 +16,8 @@ pub fn run(options: RunOptions) -> ScenarioResult {
         for victim in 0..options.rounds(3, 1) as usize {
             harness.wait_acks(30)?;
             harness.cluster.kill(&[victim])?;
-            let (data, name) = (harness.cluster.node(victim).data_dir(), harness.cluster.node(victim).name.clone());
+            let (data, name) =
+                (harness.cluster.node(victim).data_dir(), harness.cluster.node(victim).name.clone());
             let backup = data.with_extension("aside");
             std::fs::rename(&data, &backup).context(data.display())?;
             for formatted in [false, true] {

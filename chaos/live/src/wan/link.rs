@@ -108,7 +108,10 @@ mod tests {
         let (mut link, now, mut rng) = link(|profile| profile.jitter = Duration::from_millis(30));
         let delivery_times: Vec<_> = (0..200).filter_map(|_| link.enqueue(now, 100, &mut rng)).collect();
         assert!(delivery_times.is_sorted() && delivery_times.len() == 200);
-        assert!(delivery_times[0] >= now + Duration::from_millis(40) && delivery_times[199] <= now + Duration::from_millis(70));
+        assert!(
+            delivery_times[0] >= now + Duration::from_millis(40)
+                && delivery_times[199] <= now + Duration::from_millis(70)
+        );
     }
 
     #[test]

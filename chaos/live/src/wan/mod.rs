@@ -8,6 +8,6 @@ mod link;
 mod profile;
 mod relay;
 
-pub use link::{LinkStats, Link};
+pub use link::{Link, LinkStats};
 pub use profile::LinkProfile;
 pub use relay::Relay;

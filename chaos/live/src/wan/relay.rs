@@ -13,9 +13,9 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use tun_rs::{DeviceBuilder, InterruptEvent, SyncDevice};
 
+use crate::error::{ChaosError, Context as _};
 use crate::net::{Namespaces, NetHost, in_namespace, region_of, route_wan};
-use crate::error::{Context as _, ChaosError};
-use crate::wan::{LinkStats, Link, LinkProfile};
+use crate::wan::{Link, LinkProfile, LinkStats};
 
 const DEVICE: &str = "wan0";
 const MTU: u16 = 1500;
@@ -123,7 +123,8 @@ impl Relay {
     }
 
     fn spawn(&mut self, region: u8, seed: u64) -> Result<(), ChaosError> {
-        let (links, endpoints, stop) = (Arc::clone(&self.links), self.endpoints.clone(), Arc::clone(&self.stop));
+        let (links, endpoints, stop) =
+            (Arc::clone(&self.links), self.endpoints.clone(), Arc::clone(&self.stop));
         let rng = StdRng::seed_from_u64(seed ^ u64::from(region));
         let reader = move || read_loop(region, &links, &endpoints, &stop, rng);
         let (endpoint, stop) = (Arc::clone(&self.endpoints[&region]), Arc::clone(&self.stop));
@@ -190,11 +191,18 @@ fn open_device() -> Result<SyncDevice, ChaosError> {
         .map_err(|error| ChaosError::Skip(format!("no TUN device: {error}")))
 }
 
-fn read_loop(from: u8, links: &Links, endpoints: &BTreeMap<u8, Arc<RegionEndpoint>>, stop: &StopSignal, mut rng: StdRng) {
+fn read_loop(
+    from: u8,
+    links: &Links,
+    endpoints: &BTreeMap<u8, Arc<RegionEndpoint>>,
+    stop: &StopSignal,
+    mut rng: StdRng,
+) {
     let mut buffer = vec![0; usize::from(MTU) + 64];
     while !stop.requested.load(Ordering::Acquire) {
         // On an interrupted read or a removed device, loop to check the stop signal.
-        let read = endpoints[&from].device.recv_intr_timeout(&mut buffer, &stop.interrupt, Some(STOP_POLL_INTERVAL));
+        let read =
+            endpoints[&from].device.recv_intr_timeout(&mut buffer, &stop.interrupt, Some(STOP_POLL_INTERVAL));
         let Ok(length) = read else { continue };
         let Some(to) = destination(&buffer[..length]).filter(|to| *to != from) else { continue };
         let (Some(link), Some(endpoint)) = (links.get(&(from, to)), endpoints.get(&to)) else { continue };

@@ -6,7 +6,7 @@ use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use meridian_chaos_live::disk::{PowerLoss, PowerFs, ReleaseMode, SmallDisk};
+use meridian_chaos_live::disk::{PowerFs, PowerLoss, ReleaseMode, SmallDisk};
 use meridian_chaos_live::{HostLock, or_skip, print_line};
 
 const O_DIRECT: i32 = 0o40000;

@@ -4,8 +4,8 @@ use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
-use meridian_chaos_live::net::{BlockMode, Firewall, Namespaces, NetHost, in_namespace};
 use meridian_chaos_live::error::ChaosError;
+use meridian_chaos_live::net::{BlockMode, Firewall, Namespaces, NetHost, in_namespace};
 use meridian_chaos_live::wan::{LinkProfile, Relay};
 use meridian_chaos_live::{HostLock, or_skip, print_line};
 
@@ -160,7 +160,11 @@ fn partition_is_one_way_and_heals() {
     assert_eq!(connect_result, ErrorKind::ConnectionRefused);
     assert!(started.elapsed() < Duration::from_secs(1), "a reset is heard at once");
     let _ = established.write_all(b"x");
-    assert_eq!(established.read(&mut [0; 1]).unwrap_err().kind(), ErrorKind::ConnectionReset, "open ones too");
+    assert_eq!(
+        established.read(&mut [0; 1]).unwrap_err().kind(),
+        ErrorKind::ConnectionReset,
+        "open ones too"
+    );
     firewall.unblock_all().unwrap();
     assert!(in_namespace(A, || Ok(TcpStream::connect(address(B, 2))?)).is_ok());
 

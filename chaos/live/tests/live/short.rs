@@ -2,17 +2,18 @@
 
 use std::time::Instant;
 
+use meridian_chaos_live::cluster::{ClusterSpec, DiskKind};
 use meridian_chaos_live::disk::PowerLoss;
+use meridian_chaos_live::error::ChaosError;
 use meridian_chaos_live::record::Load;
 use meridian_chaos_live::runner::{RunStatus, run_once};
-use meridian_chaos_live::scenario::{RunOptions, Harness, all};
-use meridian_chaos_live::error::ChaosError;
-use meridian_chaos_live::cluster::{DiskKind, ClusterSpec};
+use meridian_chaos_live::scenario::{Harness, RunOptions, all};
 use meridian_chaos_live::{or_skip, print_line};
 use rand::RngExt as _;
 
 fn assert_scenario_passes(name: &str) {
-    let scenario = all().into_iter().find(|scenario| scenario.name == name).expect("the scenario is in the catalogue");
+    let scenario =
+        all().into_iter().find(|scenario| scenario.name == name).expect("the scenario is in the catalogue");
     let seed = std::env::var("MERIDIAN_SEED").ok().and_then(|text| text.parse().ok());
     let seed = seed.unwrap_or_else(|| rand::rng().random_range(0..1_000_000_000));
     print_line(&format!("{name}: MERIDIAN_SEED={seed}"));

@@ -6,7 +6,12 @@ use meridian_types::NodeId;
 use super::reference::ReferenceLog;
 
 /// Checks frames that `node` sends to a mirror or consumer.
-pub fn check_sent(reference: &ReferenceLog, node: NodeId, recipient: &str, frames: &[Frame]) -> Result<(), String> {
+pub fn check_sent(
+    reference: &ReferenceLog,
+    node: NodeId,
+    recipient: &str,
+    frames: &[Frame],
+) -> Result<(), String> {
     for frame in frames {
         // Deleted frames are sent as a checkpoint, which carries the chain hash of the last one.
         let (shard, seq) = (frame.header.shard_id(), frame.header.last_seq());

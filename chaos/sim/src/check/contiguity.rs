@@ -58,7 +58,10 @@ impl ContiguityChecker {
         let first_sequence = if lane.origin.incarnation.0 > 1 { first } else { 0 };
         let expected = self.producers.entry((lane, id)).or_insert((epoch, first_sequence));
         if epoch < expected.0 {
-            return Err(format!("producer {id} of epoch {epoch} writes to {lane} after epoch {}", expected.0));
+            return Err(format!(
+                "producer {id} of epoch {epoch} writes to {lane} after epoch {}",
+                expected.0
+            ));
         }
         if epoch > expected.0 {
             *expected = (epoch, 0);

@@ -6,8 +6,8 @@
 use meridian_storage::Frame;
 use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId};
 
-use super::stored::StoredLog;
 use super::reference::ReferenceLog;
+use super::stored::StoredLog;
 
 /// The state of a shard as a process recovered it.
 #[derive(Clone, Copy, Debug)]
@@ -44,7 +44,8 @@ pub fn check_recovery(
         if synced.doubt_from.is_some() && in_flight.doubt_from.is_some() {
             return fail("its doubt is forgotten");
         }
-        let matches_log = |log: &&StoredLog| log.matches(frames, if promise_unknown { log.promised } else { promised });
+        let matches_log =
+            |log: &&StoredLog| log.matches(frames, if promise_unknown { log.promised } else { promised });
         return match [synced, in_flight].iter().any(matches_log) {
             true => Ok(()),
             false => fail("it lacks something, and is sure"),
@@ -54,7 +55,8 @@ pub fn check_recovery(
     let trusted_end = Seq(end.max(usize::try_from(applied.0).unwrap_or(0)) as u64);
     let frame_at = |seq: Seq| usize::try_from(seq.0).ok().and_then(|n| frames.get(n.checked_sub(1)?));
     let agrees = |log: &&StoredLog| {
-        trusted_end == Seq::ZERO || frame_at(trusted_end).is_some_and(|frame| log.chain(trusted_end) == Some(frame.header.chain))
+        trusted_end == Seq::ZERO
+            || frame_at(trusted_end).is_some_and(|frame| log.chain(trusted_end) == Some(frame.header.chain))
     };
     if [synced, in_flight].iter().any(agrees) {
         return Ok(());
@@ -63,7 +65,12 @@ pub fn check_recovery(
 }
 
 /// Checks an origin replica when the end of its doubt is synced: it must have every committed frame that it had before.
-pub fn check_resolved(node: NodeId, shard: ShardId, log: &StoredLog, reference: &ReferenceLog) -> Result<(), String> {
+pub fn check_resolved(
+    node: NodeId,
+    shard: ShardId,
+    log: &StoredLog,
+    reference: &ReferenceLog,
+) -> Result<(), String> {
     for (committed, seq) in reference.log(shard).iter().zip(1..) {
         let (seq, chain) = (Seq(seq), committed.header.chain);
         if log.chain(seq) != Some(chain) && log.ever_had(seq, chain) {

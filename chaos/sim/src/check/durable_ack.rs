@@ -8,8 +8,8 @@ use meridian_shard::{Ack, ReplicaSet};
 use meridian_storage::{Chain, Frame};
 use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId};
 
-use super::stored::StoredLog;
 use super::reference::ReferenceLog;
+use super::stored::StoredLog;
 
 /// Tracks acknowledged publishes.
 #[derive(Debug, Default)]
@@ -96,7 +96,13 @@ impl DurableAck {
     }
 
     /// Checks that an acknowledgement matches the committed frame and the published batch.
-    pub fn check_ack(&mut self, reference: &ReferenceLog, shard: ShardId, ack: &Ack, batch: &Bytes) -> Result<(), String> {
+    pub fn check_ack(
+        &mut self,
+        reference: &ReferenceLog,
+        shard: ShardId,
+        ack: &Ack,
+        batch: &Bytes,
+    ) -> Result<(), String> {
         self.ack_count += 1;
         let highest = self.highest.entry(shard).or_default();
         *highest = (*highest).max(ack.seq);

@@ -17,7 +17,12 @@ pub struct DurableMarks {
 
 impl DurableMarks {
     /// Records that a source received `mark`, and checks that `reported` is the newest mark so far.
-    pub fn check_mark(&mut self, key: MarkKey, mark: DurableMark, reported: DurableMark) -> Result<(), String> {
+    pub fn check_mark(
+        &mut self,
+        key: MarkKey,
+        mark: DurableMark,
+        reported: DurableMark,
+    ) -> Result<(), String> {
         let newest = self.newest.entry(key).or_default();
         *newest = (*newest).max((mark.hosting, mark.seq));
         if (reported.hosting, reported.seq) == *newest {

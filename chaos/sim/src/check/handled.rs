@@ -21,10 +21,14 @@ impl HandledEvents {
     }
 
     /// Checks that every event before `cursor` was handled or is exempt.
-    pub fn check_handled_before(&self, cursor: &Cursor, is_exempt: impl Fn(EventPosition) -> bool) -> Result<(), String> {
-        let mut positions = cursor
-            .lanes()
-            .flat_map(|(lane, next)| (0..next.0).map(move |value| EventPosition { lane, offset: Offset(value) }));
+    pub fn check_handled_before(
+        &self,
+        cursor: &Cursor,
+        is_exempt: impl Fn(EventPosition) -> bool,
+    ) -> Result<(), String> {
+        let mut positions = cursor.lanes().flat_map(|(lane, next)| {
+            (0..next.0).map(move |value| EventPosition { lane, offset: Offset(value) })
+        });
         match positions.find(|position| !self.events.contains(position) && !is_exempt(*position)) {
             Some(EventPosition { lane, offset }) => Err(format!("nobody has handled {offset} of {lane}")),
             None => Ok(()),
@@ -41,7 +45,8 @@ impl HandledEvents {
 
     /// Checks the group's cursor as stored in the log.
     pub fn check_stored_cursor(&self, cursor: &Cursor) -> Result<(), String> {
-        self.check_handled_before(cursor, |_| false).map_err(|reason| format!("{reason}, which is committed"))?;
+        self.check_handled_before(cursor, |_| false)
+            .map_err(|reason| format!("{reason}, which is committed"))?;
         let is_behind = |(lane, next): &(&Lane, &Offset)| cursor.next(lane.origin, lane.partition) < **next;
         match self.acknowledged.iter().find(is_behind) {
             Some((lane, next)) => Err(format!("{next} of {lane} was acknowledged, and the log has less")),

@@ -29,7 +29,8 @@ impl Holders {
     /// Records a granted lease and checks that it overlaps no other.
     pub fn check_lease(&mut self, new: Lease) -> Result<(), String> {
         let conflicts = |old: &&Lease| {
-            old.expires_at > new.granted_at && (old.position == new.position || old.key.is_some() && old.key == new.key)
+            old.expires_at > new.granted_at
+                && (old.position == new.position || old.key.is_some() && old.key == new.key)
         };
         if let Some(old) = self.leases.values().find(conflicts) {
             return Err(format!("{new:?} is given while a worker has {old:?}"));
@@ -57,11 +58,20 @@ impl Holders {
     }
 
     /// Records a partition assignment and checks that its epoch supersedes the previous owner's.
-    pub fn check_assignment(&mut self, member: &Arc<str>, partition: Partition, epoch: u64) -> Result<(), String> {
+    pub fn check_assignment(
+        &mut self,
+        member: &Arc<str>,
+        partition: Partition,
+        epoch: u64,
+    ) -> Result<(), String> {
         match self.owners.insert(partition, (epoch, member.clone())) {
-            Some((previous_epoch, previous_owner)) if previous_epoch > epoch || previous_epoch == epoch && previous_owner != *member => Err(format!(
-                "{member} is given partition {partition} in epoch {epoch}, after {previous_owner} in {previous_epoch}"
-            )),
+            Some((previous_epoch, previous_owner))
+                if previous_epoch > epoch || previous_epoch == epoch && previous_owner != *member =>
+            {
+                Err(format!(
+                    "{member} is given partition {partition} in epoch {epoch}, after {previous_owner} in {previous_epoch}"
+                ))
+            }
             _ => Ok(()),
         }
     }

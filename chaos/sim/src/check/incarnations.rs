@@ -14,7 +14,9 @@ pub fn check_survived(shard: ShardId, survivor_applied: Seq, end: Seq) -> Result
     if end >= survivor_applied {
         return Ok(());
     }
-    Err(format!("shard {shard} ends at {end} in every region, and a survivor had applied it up to {survivor_applied}"))
+    Err(format!(
+        "shard {shard} ends at {end} in every region, and a survivor had applied it up to {survivor_applied}"
+    ))
 }
 
 /// Identifies a batch of an idempotent producer.
@@ -34,7 +36,8 @@ pub fn check_no_duplicates(reference: &ReferenceLog, logs: &[(ShardId, Seq, Seq)
             }
             let (id, epoch, first) = (view.producer_id(), view.producer_epoch(), view.base_sequence());
             let batch = (shard.origin.region, header.partition, id, epoch, first);
-            if let Some((earlier_shard, seq)) = seen.get(&batch).filter(|(earlier_shard, _)| earlier_shard.origin != shard.origin)
+            if let Some((earlier_shard, seq)) =
+                seen.get(&batch).filter(|(earlier_shard, _)| earlier_shard.origin != shard.origin)
             {
                 return Err(format!(
                     "the batch of producer {id} in epoch {epoch} with sequence {first} is frame {seq} of shard {earlier_shard}, and frame {} of shard {shard}: a twin",
@@ -51,7 +54,12 @@ pub fn check_no_duplicates(reference: &ReferenceLog, logs: &[(ShardId, Seq, Seq)
 
 /// Checks a producer that restarts its sequence after being rejected as unknown. Its batch must not be among the frames
 /// reported to the new incarnation, or resending it would create a duplicate.
-pub fn check_unknown_producer(reference: &ReferenceLog, shard: ShardId, reported: Seq, producer: Producer) -> Result<(), String> {
+pub fn check_unknown_producer(
+    reference: &ReferenceLog,
+    shard: ShardId,
+    reported: Seq,
+    producer: Producer,
+) -> Result<(), String> {
     let log = reference.log(shard).iter().take(usize::try_from(reported.0).unwrap_or(usize::MAX));
     for frame in log.filter(|frame| frame.header.kind == FrameKind::Events) {
         let Ok(view) = BatchView::new(&frame.payload) else { continue };

@@ -4,26 +4,26 @@
 //! history.
 
 pub(crate) mod committed_visible;
+pub(crate) mod contiguity;
 pub(crate) mod cursors;
 pub(crate) mod doubt;
 pub(crate) mod durable_ack;
 pub(crate) mod durable_marks;
 pub(crate) mod handled;
-pub(crate) mod monotonic_hlc;
 pub(crate) mod holders;
 pub(crate) mod incarnations;
-pub(crate) mod retention;
-pub(crate) mod rows;
 pub(crate) mod liveness;
 pub(crate) mod marks;
-pub(crate) mod contiguity;
+pub(crate) mod monotonic_hlc;
 pub(crate) mod one_writer;
 pub(crate) mod promises;
 pub(crate) mod reads;
+pub(crate) mod reference;
+pub(crate) mod retention;
+pub(crate) mod rows;
 pub(crate) mod same_bytes;
 pub(crate) mod settled;
 pub(crate) mod stored;
-pub(crate) mod reference;
 
 use std::fmt;
 

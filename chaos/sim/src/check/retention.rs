@@ -47,8 +47,9 @@ impl RetentionChecker {
         let (mut start, mut newer_bytes) = (end, 0);
         let batches = self.lanes.get(&lane).map(Vec::as_slice).unwrap_or_default();
         for batch in batches.iter().rev().filter(|batch| batch.next <= end) {
-            let within_age =
-                policy.max_age.is_none_or(|age| u128::from(batch.appended_at.0) + age.as_millis() > u128::from(now.0));
+            let within_age = policy
+                .max_age
+                .is_none_or(|age| u128::from(batch.appended_at.0) + age.as_millis() > u128::from(now.0));
             let within_size = policy.retained_bytes.is_none_or(|max_bytes| newer_bytes < max_bytes);
             let trimmed = policy.trimmed_to.as_ref().map(|cursor| cursor.next(lane.origin, lane.partition));
             if !within_age || !within_size || trimmed.is_some_and(|trimmed| batch.next <= trimmed) {
@@ -80,9 +81,18 @@ impl RetentionChecker {
     }
 
     /// Checks a checkpoint that replaces deleted frames against the committed log.
-    pub fn check_checkpoint(&self, reference: &ReferenceLog, node: &str, shard: ShardId, dropped: &DroppedRun) -> Result<(), String> {
-        let context =
-            format!("{node} has a checkpoint for frames {} to {} of shard {shard}", dropped.first(), dropped.last());
+    pub fn check_checkpoint(
+        &self,
+        reference: &ReferenceLog,
+        node: &str,
+        shard: ShardId,
+        dropped: &DroppedRun,
+    ) -> Result<(), String> {
+        let context = format!(
+            "{node} has a checkpoint for frames {} to {} of shard {shard}",
+            dropped.first(),
+            dropped.last()
+        );
         let Some(last) = reference.frame(shard, dropped.last()).map(|frame| frame.header) else {
             return Err(format!("{context}, which are not committed"));
         };
@@ -91,7 +101,9 @@ impl RetentionChecker {
             return Err(format!("{context}, and the last of them was another"));
         }
         let mut ends: BTreeMap<(StreamId, Partition), Offset> = BTreeMap::new();
-        for header in reference.between(shard, dropped.first(), dropped.last()).iter().map(|frame| frame.header) {
+        for header in
+            reference.between(shard, dropped.first(), dropped.last()).iter().map(|frame| frame.header)
+        {
             if header.kind == FrameKind::Events {
                 ends.insert((header.stream, header.partition), header.next_offset());
             }
@@ -101,7 +113,9 @@ impl RetentionChecker {
         for ((stream, partition), end) in ends {
             let lane = Lane { stream, partition, origin: shard.origin };
             if checkpoint_ends.get(&(stream, partition)) != Some(&end) {
-                return Err(format!("{context}, after which {lane} ends at {end}, and not at {checkpoint_ends:?}"));
+                return Err(format!(
+                    "{context}, after which {lane} ends at {end}, and not at {checkpoint_ends:?}"
+                ));
             }
             self.check_gap(&context, lane, Offset::ZERO, end)?;
         }

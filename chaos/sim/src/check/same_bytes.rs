@@ -3,8 +3,8 @@
 use meridian_storage::{DroppedRun, Frame, FrameKind};
 use meridian_types::{NodeId, Seq, ShardId};
 
-use super::retention::RetentionChecker;
 use super::reference::ReferenceLog;
+use super::retention::RetentionChecker;
 
 /// Checks the `frame` at a replica's committed mark `seq` against the reference log.
 pub fn check_commit(

@@ -44,7 +44,11 @@ impl SettledEvents {
     pub fn check_dead_letter(&mut self, position: EventPosition) -> Result<(), String> {
         let history = self.0.entry(position).or_default();
         history.dead_letters += 1;
-        if history.dead_letters > history.redrives + 1 { Err(format!("{position:?} has {history:?}")) } else { Ok(()) }
+        if history.dead_letters > history.redrives + 1 {
+            Err(format!("{position:?} has {history:?}"))
+        } else {
+            Ok(())
+        }
     }
 
     /// Returns whether the event was ever dead-lettered.

@@ -29,7 +29,8 @@ impl StoredLog {
 
     /// Returns whether the log has the frame, or had it before bits flipped.
     pub fn ever_had(&self, seq: Seq, chain: Chain) -> bool {
-        self.chain(seq) == Some(chain) || self.before_damage.iter().any(|earlier| earlier.ever_had(seq, chain))
+        self.chain(seq) == Some(chain)
+            || self.before_damage.iter().any(|earlier| earlier.ever_had(seq, chain))
     }
 
     /// The highest promise that was ever synced.
@@ -87,12 +88,20 @@ impl StoredLog {
 }
 
 /// Checks that a replica's log equals the log on disk when no writes are queued.
-pub fn check_idle(node: NodeId, shard: ShardId, stored: &StoredLog, replica_log: &[Frame]) -> Result<(), String> {
+pub fn check_idle(
+    node: NodeId,
+    shard: ShardId,
+    stored: &StoredLog,
+    replica_log: &[Frame],
+) -> Result<(), String> {
     if stored.matches(replica_log, stored.promised) {
         return Ok(());
     }
     let end = |frames: &[Frame]| {
-        frames.last().map_or(LogEnd::default(), |frame| LogEnd { epoch: frame.header.log_epoch, seq: frame.header.seq })
+        frames.last().map_or(LogEnd::default(), |frame| LogEnd {
+            epoch: frame.header.log_epoch,
+            seq: frame.header.seq,
+        })
     };
     Err(format!(
         "node {node} holds shard {shard} up to {}, and its disk has it up to {}",

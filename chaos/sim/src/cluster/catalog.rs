@@ -9,7 +9,7 @@ use meridian_types::{NodeId, RegionName, ShardId, Timestamp};
 use uuid::Uuid;
 
 use super::catalog_rows::{node_row, region_id};
-use super::{ProcessId, Event, SimCluster, restore};
+use super::{Event, ProcessId, SimCluster, restore};
 use crate::check::Invariant;
 use crate::node::CLUSTER_UUID;
 
@@ -64,7 +64,8 @@ impl SimCluster {
     }
 
     pub(super) fn apply_catalog(&mut self, id: NodeId) {
-        let is_connected = self.nodes.keys().any(|other| *other != id && self.network.is_connected(id, *other));
+        let is_connected =
+            self.nodes.keys().any(|other| *other != id && self.network.is_connected(id, *other));
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.is_up()) else { return };
         let (from, end) = (node.catalog_applied, self.catalog.log.len());
         if from >= end {

@@ -15,7 +15,7 @@ use meridian_types::{
 use rand::RngExt as _;
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 
-use super::{ProcessId, Event, SimCluster, rows, observe};
+use super::{Event, ProcessId, SimCluster, observe, rows};
 use crate::check::{Invariant, committed_visible, incarnations};
 use crate::host::PendingRequest;
 use crate::swarm::SwarmConfig;
@@ -82,7 +82,13 @@ impl Clients {
                 }
             })
             .collect();
-        Self { producers, consumers: swarm.consumers, stale_retries: Vec::new(), last_batch_number: 0, first_acks: BTreeMap::new() }
+        Self {
+            producers,
+            consumers: swarm.consumers,
+            stale_retries: Vec::new(),
+            last_batch_number: 0,
+            first_acks: BTreeMap::new(),
+        }
     }
 
     /// Returns the region to which a client publishes.
@@ -165,7 +171,8 @@ impl SimCluster {
         }
         client.epoch = ProducerEpoch(client.epoch.0 + 1);
         client.next_sequence = 0;
-        let stale_retries: Vec<(usize, Publish)> = client.pending.drain(..).map(|batch| (client_index, batch.publish)).collect();
+        let stale_retries: Vec<(usize, Publish)> =
+            client.pending.drain(..).map(|batch| (client_index, batch.publish)).collect();
         self.clients.stale_retries.extend(stale_retries);
         self.coverage.hit("operation: producer renewed");
         Some(())
@@ -195,11 +202,14 @@ impl SimCluster {
 
     /// Sends, in order, the client's batches that are not in flight.
     pub(super) fn send_pending(&mut self, client_index: usize) {
-        let (region, partition) = (self.clients.producers[client_index].region, self.clients.producers[client_index].partition);
+        let (region, partition) =
+            (self.clients.producers[client_index].region, self.clients.producers[client_index].partition);
         self.clients.producers[client_index].retrying = false;
         let Some(node) = self.guess_leader(region, partition) else { return self.retry_later(client_index) };
         let mut sent = Vec::new();
-        for batch in self.clients.producers[client_index].pending.iter_mut().filter(|batch| batch.attempt.is_none()) {
+        for batch in
+            self.clients.producers[client_index].pending.iter_mut().filter(|batch| batch.attempt.is_none())
+        {
             self.last_id += 1;
             batch.attempt = Some(self.last_id);
             sent.push((self.last_id, batch.number, batch.publish.clone()));
@@ -234,9 +244,13 @@ impl SimCluster {
             // Like the gateway, reject before assigning an offset. The client retries.
             self.coverage.hit("operation: refused, the disk is full");
         }
-        if full || !recovered || !self.process(pid).is_some_and(|process| process.hosts.contains_key(&shard)) {
+        if full || !recovered || !self.process(pid).is_some_and(|process| process.hosts.contains_key(&shard))
+        {
             let delay = self.random_up_to(self.swarm.max_lan_delay);
-            return self.schedule_after(delay, Event::PublishResponse { client, batch, response: Err(Rejection::NotLeader) });
+            return self.schedule_after(
+                delay,
+                Event::PublishResponse { client, batch, response: Err(Rejection::NotLeader) },
+            );
         }
         let Some(process) = self.process(pid) else { return };
         process.next_request += 1;
@@ -261,14 +275,21 @@ impl SimCluster {
             self.coverage.hit("replica: producer loaded from the index");
         }
         if let Some(host) = self.process(pid).and_then(|process| process.hosts.get_mut(&shard)) {
-            let pending = PendingRequest::Publish { client, ticket: batch, publish: Box::new(publish.clone()) };
+            let pending =
+                PendingRequest::Publish { client, ticket: batch, publish: Box::new(publish.clone()) };
             host.pending_requests.insert(request, pending);
         }
         self.step_replica(node, shard, Input::Publish(publish));
     }
 
-    pub(super) fn on_publish_response(&mut self, client_index: usize, number: u64, response: Result<Ack, Rejection>) {
-        self.trace.line(self.now, format_args!("client {client_index} hears of batch {number}: {response:?}"));
+    pub(super) fn on_publish_response(
+        &mut self,
+        client_index: usize,
+        number: u64,
+        response: Result<Ack, Rejection>,
+    ) {
+        self.trace
+            .line(self.now, format_args!("client {client_index} hears of batch {number}: {response:?}"));
         let client = &mut self.clients.producers[client_index];
         let Some(position) = client.pending.iter().position(|batch| batch.number == number) else { return };
         match response {
@@ -294,10 +315,15 @@ impl SimCluster {
                     batch.attempt = None;
                 }
                 // A restored region may have lost the producer's state, so pending batches restart in a new epoch.
-                let is_sequence_error = matches!(reject, Rejection::OutOfSequence { .. } | Rejection::ProducerExpired);
+                let is_sequence_error =
+                    matches!(reject, Rejection::OutOfSequence { .. } | Rejection::ProducerExpired);
                 client.sequence_errors += u32::from(is_sequence_error && position == 0);
                 if client.sequence_errors > 3
-                    && self.groups[self.current_groups[self.clients.producers[client_index].region]].origin.incarnation.0 > 1
+                    && self.groups[self.current_groups[self.clients.producers[client_index].region]]
+                        .origin
+                        .incarnation
+                        .0
+                        > 1
                 {
                     self.check_unknown_producer(client_index);
                     self.reset_sequences(client_index);
@@ -314,7 +340,8 @@ impl SimCluster {
         let previous = Incarnation(current.incarnation.0.saturating_sub(1));
         let shard = self.origin_shard(Origin { incarnation: previous, ..current }, client.partition);
         let reported = self.past.reported.get(&shard).copied().unwrap_or_default();
-        let result = incarnations::check_unknown_producer(&self.checkers.reference, shard, reported, producer);
+        let result =
+            incarnations::check_unknown_producer(&self.checkers.reference, shard, reported, producer);
         self.record_result(Invariant::NoGapOrDuplicate, result);
     }
 
@@ -369,9 +396,11 @@ impl SimCluster {
         let incarnation = Incarnation(self.rng.random_range(1..=incarnation.0));
         let origin = Origin { region: id, incarnation };
         let lane = Lane { stream: STREAM, partition, origin };
-        let running: Vec<NodeId> = self.nodes.values().filter(|node| node.is_up()).map(|node| node.id).collect();
+        let running: Vec<NodeId> =
+            self.nodes.values().filter(|node| node.is_up()).map(|node| node.id).collect();
         let pid = self.pick(&running).and_then(|id| self.running_process(id))?;
-        let (cursor, shard) = (self.checkers.cursors.position(consumer, lane), self.origin_shard(origin, partition));
+        let (cursor, shard) =
+            (self.checkers.cursors.position(consumer, lane), self.origin_shard(origin, partition));
         let process = self.process(pid)?;
         let read = match process.reader.lane_frames(lane, cursor, 3_000) {
             Ok(read) => read,
@@ -395,7 +424,8 @@ impl SimCluster {
             end = frames.last().map_or(end, |frame| frame.header.next_offset());
         }
         // Like a production read, stop at a gap left by deleted events. The next read reports it.
-        let gap = frames.windows(2).position(|pair| pair[0].header.next_offset() != pair[1].header.base_offset);
+        let gap =
+            frames.windows(2).position(|pair| pair[0].header.next_offset() != pair[1].header.base_offset);
         frames.truncate(gap.map_or(frames.len(), |pid| pid + 1));
         let lane_start = process.reader.lane(lane).ok().flatten().map_or(cursor, |state| state.start);
         let first = frames.first().map_or(lane_start, |frame| frame.header.base_offset);

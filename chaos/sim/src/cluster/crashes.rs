@@ -8,7 +8,7 @@ use meridian_storage::{PowerLoss, VolumeError};
 use meridian_types::{NodeId, ShardId};
 use rand::RngExt as _;
 
-use super::{ProcessId, Event, SimCluster, rows, labels, restore};
+use super::{Event, ProcessId, SimCluster, labels, restore, rows};
 use crate::check::stored::{self, StoredLog};
 use crate::check::{Invariant, doubt};
 use crate::node::MirrorLink;
@@ -50,7 +50,8 @@ impl SimCluster {
             node.disk.kill();
         }
         self.coverage.hit(if power_loss { "fault: power lost" } else { "fault: process killed" });
-        self.trace.line(self.now, format_args!("{id} ends{}", if power_loss { ", its power gone" } else { "" }));
+        self.trace
+            .line(self.now, format_args!("{id} ends{}", if power_loss { ", its power gone" } else { "" }));
         let peers: Vec<NodeId> = self.nodes.keys().copied().filter(|peer| *peer != id).collect();
         for peer in peers {
             self.reset_connection(id, peer);
@@ -100,7 +101,10 @@ impl SimCluster {
                 return self.schedule_after(200_000, Event::Start(id));
             }
             Err(error) => {
-                return self.record_result(Invariant::RecoveryMatchesDisk, Err(format!("node {id} does not start: {error}")));
+                return self.record_result(
+                    Invariant::RecoveryMatchesDisk,
+                    Err(format!("node {id} does not start: {error}")),
+                );
             }
         };
         let damaged = !report.recovered.damage.is_empty();
@@ -122,25 +126,46 @@ impl SimCluster {
             }
             let synced = node.stored.get(&shard).unwrap_or(&empty_log);
             let in_flight = node.in_flight.get(&shard).unwrap_or(synced);
-            let applied_mark = report.recovered.shards.get(&shard).map(|state| state.applied).unwrap_or_default();
+            let applied_mark =
+                report.recovered.shards.get(&shard).map(|state| state.applied).unwrap_or_default();
             let before_damage = synced.before_damage.clone();
-            let mut log = StoredLog { promised, applied: applied_mark,  doubt_from, before_damage,  frames };
+            let mut log = StoredLog { promised, applied: applied_mark, doubt_from, before_damage, frames };
             if host.is_some_and(|host| host.is_past) {
                 // Unapplied frames of a past incarnation are always discarded.
                 let applied = host.map(|host| host.replica.marks().applied).unwrap_or_default();
-                recovery_result = recovery_result.and(stored::check_past_recovery(id, shard, synced, in_flight, &log.frames, applied));
+                recovery_result = recovery_result.and(stored::check_past_recovery(
+                    id,
+                    shard,
+                    synced,
+                    in_flight,
+                    &log.frames,
+                    applied,
+                ));
                 survived.push((shard, log.last()));
                 log.before_damage.clear();
             } else if node.bits_flipped {
                 let applied = host.map(|host| host.replica.marks().applied).unwrap_or_default();
                 let promise_unknown = host.is_some_and(|host| host.replica.awaits_latest_epoch());
-                let state = doubt::RecoveredState { frames: &log.frames, promised, doubt_from, promise_unknown, applied };
+                let state = doubt::RecoveredState {
+                    frames: &log.frames,
+                    promised,
+                    doubt_from,
+                    promise_unknown,
+                    applied,
+                };
                 doubt_result = doubt_result.and(doubt::check_recovery(id, shard, synced, in_flight, state));
                 if doubt_from.is_some() || promise_unknown {
                     log.before_damage.push(StoredLog { before_damage: Vec::new(), ..synced.clone() });
                 }
             } else {
-                recovery_result = recovery_result.and(stored::check_recovery(id, shard, synced, in_flight, &log.frames, promised));
+                recovery_result = recovery_result.and(stored::check_recovery(
+                    id,
+                    shard,
+                    synced,
+                    in_flight,
+                    &log.frames,
+                    promised,
+                ));
             }
             node.stored.insert(shard, log);
         }
@@ -152,7 +177,8 @@ impl SimCluster {
         }
         let boot = process.boot;
         if damaged && !node.bits_flipped {
-            recovery_result = recovery_result.and(Err(format!("node {id} finds damage: {:?}", report.recovered.damage)));
+            recovery_result =
+                recovery_result.and(Err(format!("node {id} finds damage: {:?}", report.recovered.damage)));
         }
         self.coverage.add("disk: frame replayed", report.replayed);
         self.coverage.add("disk: file passed at a start", report.recovered.files_skipped as u64);
@@ -175,7 +201,8 @@ impl SimCluster {
         for shard in shards {
             rows::check_rows(self, pid, shard);
             let process = self.process(pid);
-            let recovered_applied = process.and_then(|process| Some(process.hosts.get(&shard)?.recovered_applied));
+            let recovered_applied =
+                process.and_then(|process| Some(process.hosts.get(&shard)?.recovered_applied));
             self.step_replica(id, shard, Input::RecoveredAppliedMark(recovered_applied.unwrap_or_default()));
             self.schedule_report(pid, shard);
         }

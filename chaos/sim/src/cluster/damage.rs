@@ -13,7 +13,7 @@ use meridian_types::mutant::{self, Mutant};
 use meridian_types::{NodeId, Seq, ShardId};
 use rand::RngExt as _;
 
-use super::{ProcessId, Event, SimCluster};
+use super::{Event, ProcessId, SimCluster};
 use crate::node::Node;
 
 /// The location and header of a round on disk.
@@ -31,7 +31,8 @@ pub(super) fn flip_bits(world: &mut SimCluster, region: usize) -> bool {
         return false;
     }
     let ids: Vec<NodeId> = world.nodes.values().filter(|node| node.is_up()).map(|node| node.id).collect();
-    let region_nodes: Vec<NodeId> = ids.into_iter().filter(|id| SimCluster::region_of(*id) == region).collect();
+    let region_nodes: Vec<NodeId> =
+        ids.into_iter().filter(|id| SimCluster::region_of(*id) == region).collect();
     let Some(id) = world.pick(&region_nodes) else { return false };
     let can_damage_all = may_damage(world, id, |_| true);
     let damageable_shards: BTreeSet<ShardId> =
@@ -88,7 +89,8 @@ fn may_damage(world: &SimCluster, id: NodeId, is_selected: impl Fn(ShardId) -> b
     let local_origin = world.node_origin(id);
     let placement = &world.groups[world.group_of(id)].state;
     let leaves_a_majority = |set: &Vec<NodeId>, shard: ShardId| {
-        let others = set.iter().filter(|node| **node != id && world.damaged_nodes.contains_key(*node)).count();
+        let others =
+            set.iter().filter(|node| **node != id && world.damaged_nodes.contains_key(*node)).count();
         let is_sole_mirror = set.len() == 1 && shard.origin != local_origin;
         !set.contains(&id) || is_sole_mirror || 2 * (others + 1) < set.len()
     };
@@ -127,14 +129,20 @@ pub(super) fn query_placement(world: &mut SimCluster, pid: ProcessId, shard: Sha
     let is_reachable = leader.is_some_and(|leader| {
         world.network.is_connected(leader, pid.node) && world.reaches_majority(group, leader)
     });
-    let delay = if is_reachable { 500 + world.random_up_to(2 * world.swarm.max_lan_delay) } else { 1_000_000 };
+    let delay =
+        if is_reachable { 500 + world.random_up_to(2 * world.swarm.max_lan_delay) } else { 1_000_000 };
     let read_index = is_reachable.then_some(read_index);
     world.schedule_after(delay, Event::PlacementResponse { pid, shard, read_index });
 }
 
 /// Handles the result of a placement query. `read_index` is the number of commands to apply first, or `None` if the
 /// query failed.
-pub(super) fn on_placement_response(world: &mut SimCluster, pid: ProcessId, shard: ShardId, read_index: Option<usize>) {
+pub(super) fn on_placement_response(
+    world: &mut SimCluster,
+    pid: ProcessId,
+    shard: ShardId,
+    read_index: Option<usize>,
+) {
     world.apply_placement(pid.node);
     let Some(host) = world.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
     host.querying_placement = false;
@@ -147,7 +155,11 @@ pub(super) fn on_placement_response(world: &mut SimCluster, pid: ProcessId, shar
     }
     let Some(row) = node.placement.shard(shard).cloned() else { return };
     world.coverage.hit("replica: asked placement what it has begun");
-    world.step_replica(pid.node, shard, Input::LatestEpoch { epoch: row.latest_epoch, never_led: row.elected.is_none() });
+    world.step_replica(
+        pid.node,
+        shard,
+        Input::LatestEpoch { epoch: row.latest_epoch, never_led: row.elected.is_none() },
+    );
     if let Some(elected) = row.leader() {
         world.on_elected(pid.node, shard, elected, row.version, &row.members, row.learner);
     }
@@ -192,7 +204,12 @@ fn repair_sources(world: &SimCluster, id: NodeId, shard: ShardId) -> VecDeque<No
     others.into_iter().map(|other| other.id).collect()
 }
 
-fn request_repair(world: &mut SimCluster, pid: ProcessId, sources: VecDeque<NodeId>, range: Box<DamagedRange>) {
+fn request_repair(
+    world: &mut SimCluster,
+    pid: ProcessId,
+    sources: VecDeque<NodeId>,
+    range: Box<DamagedRange>,
+) {
     let Some(source) = sources.front() else { return };
     world.trace.line(
         world.now,
@@ -213,7 +230,8 @@ pub(super) fn repair_from(
     let Some(source) = sources.pop_front() else { return };
     let DamagedRange { shard, first, last, chain_before, .. } = *range;
     let is_connected = world.network.is_connected(pid.node, source);
-    let process = world.running_process(source).filter(|_| is_connected).and_then(|source| world.process(source));
+    let process =
+        world.running_process(source).filter(|_| is_connected).and_then(|source| world.process(source));
     let proven = process.and_then(|process| {
         let applied = process.hosts.get(&shard).map_or(Seq::ZERO, |host| host.replica.marks().applied);
         let chain = process.reader.chain_at(shard, first.prev());

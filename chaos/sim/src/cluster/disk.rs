@@ -5,7 +5,7 @@ use meridian_storage::{Entry, WriteError};
 use meridian_types::{NodeId, ShardId};
 use rand::RngExt as _;
 
-use super::{ProcessId, Event, SimCluster, retention};
+use super::{Event, ProcessId, SimCluster, retention};
 use crate::check::{Invariant, doubt, stored};
 use crate::write_queue::Completion;
 
@@ -34,7 +34,10 @@ impl SimCluster {
 
     pub(super) fn finish_round(&mut self, pid: ProcessId) {
         let Some(node) = self.nodes.get_mut(&pid.node) else { return };
-        let Some(process) = node.process.as_mut().filter(|process| process.generation == pid.generation) else { return };
+        let Some(process) = node.process.as_mut().filter(|process| process.generation == pid.generation)
+        else {
+            return;
+        };
         let round = process.queue.round().to_vec();
         let written = if round.is_empty() { Ok(Vec::new()) } else { process.volume.write_round(&round) };
         let locations = match written {
@@ -66,7 +69,8 @@ impl SimCluster {
                 && shard.origin == node.origin
             {
                 self.coverage.hit("disk: a doubt is over");
-                doubt_result = doubt_result.and(doubt::check_resolved(pid.node, *shard, log, &self.checkers.reference));
+                doubt_result =
+                    doubt_result.and(doubt::check_resolved(pid.node, *shard, log, &self.checkers.reference));
             }
             log.apply(entry, &self.checkers.reference);
         }

@@ -98,8 +98,10 @@ impl SimCluster {
     /// Injects a fault in a random region. Returns false if it was not applicable.
     fn inject(&mut self, kind: FaultKind) -> bool {
         let region = self.rng.random_range(0..self.swarm.regions);
-        let running: Vec<NodeId> = self.nodes.values().filter(|node| node.is_up()).map(|node| node.id).collect();
-        let region_nodes: Vec<NodeId> = running.iter().copied().filter(|id| Self::region_of(*id) == region).collect();
+        let running: Vec<NodeId> =
+            self.nodes.values().filter(|node| node.is_up()).map(|node| node.id).collect();
+        let region_nodes: Vec<NodeId> =
+            running.iter().copied().filter(|id| Self::region_of(*id) == region).collect();
         let Some(target) = self.pick(&region_nodes) else { return false };
         match kind {
             FaultKind::Crash => self.crash(target, false),
@@ -143,7 +145,12 @@ impl SimCluster {
             FaultKind::DiskFull => self.fill_disk(target),
             FaultKind::Flip => return damage::flip_bits(self, region),
             FaultKind::LoseDisks => return restore::schedule_disk_loss(self, region),
-            FaultKind::CutOneWay | FaultKind::Isolate | FaultKind::Split | FaultKind::Wan | FaultKind::WanLong | FaultKind::Reset => {
+            FaultKind::CutOneWay
+            | FaultKind::Isolate
+            | FaultKind::Split
+            | FaultKind::Wan
+            | FaultKind::WanLong
+            | FaultKind::Reset => {
                 return self.inject_cut(kind, region, target, &region_nodes, &running);
             }
             FaultKind::Clock => {
@@ -166,14 +173,25 @@ impl SimCluster {
                 let until = self.now + 500_000 + self.random_up_to(3_000_000);
                 self.freeze(leader, until);
             }
-            FaultKind::Drain | FaultKind::Moving | FaultKind::Join | FaultKind::Remove | FaultKind::Replicate => {
+            FaultKind::Drain
+            | FaultKind::Moving
+            | FaultKind::Join
+            | FaultKind::Remove
+            | FaultKind::Replicate => {
                 return self.run_operator_action(kind, region, target);
             }
         }
         true
     }
 
-    fn inject_cut(&mut self, kind: FaultKind, region: usize, target: NodeId, region_nodes: &[NodeId], running: &[NodeId]) -> bool {
+    fn inject_cut(
+        &mut self,
+        kind: FaultKind,
+        region: usize,
+        target: NodeId,
+        region_nodes: &[NodeId],
+        running: &[NodeId],
+    ) -> bool {
         let mut directions = Vec::new();
         let mut cut = |a: NodeId, b: NodeId, both: bool| {
             directions.push((a, b));
@@ -190,7 +208,10 @@ impl SimCluster {
             }
             FaultKind::Isolate => {
                 let target = if self.chance(50) { self.leader_in(region).unwrap_or(target) } else { target };
-                region_nodes.iter().filter(|other| **other != target).for_each(|other| cut(target, *other, true));
+                region_nodes
+                    .iter()
+                    .filter(|other| **other != target)
+                    .for_each(|other| cut(target, *other, true));
                 ("fault: isolated", 3_000_000)
             }
             FaultKind::Split => {
@@ -250,7 +271,9 @@ impl SimCluster {
                 true
             }
             // Shrinking a set to a damaged replica would leave no source for repair, which is also a documented limit.
-            FaultKind::Replicate if self.damaged_nodes.keys().any(|id| Self::region_of(*id) == region) => false,
+            FaultKind::Replicate if self.damaged_nodes.keys().any(|id| Self::region_of(*id) == region) => {
+                false
+            }
             FaultKind::Replicate => {
                 self.coverage.hit("operator: set replication");
                 let replicas = self.rng.random_range(1..=5);
@@ -306,7 +329,8 @@ impl SimCluster {
         else {
             return false;
         };
-        let rows: Vec<_> = newest_node.placement.shards().map(|(shard, row)| (shard, row.members.clone())).collect();
+        let rows: Vec<_> =
+            newest_node.placement.shards().map(|(shard, row)| (shard, row.members.clone())).collect();
         let ids: Vec<NodeId> = newest_node.placement.nodes().map(|(id, _)| id).collect();
         let Some((shard, members)) = self.pick(&rows) else { return false };
         if shard.origin.is_past(self.groups[group].origin) {
@@ -344,7 +368,10 @@ impl SimCluster {
             nodes
                 .filter(|node| {
                     node.process.as_ref().is_some_and(|process| {
-                        process.hosts.values().any(|host| host.home == home && host.replica.leader_epoch().is_some())
+                        process
+                            .hosts
+                            .values()
+                            .any(|host| host.home == home && host.replica.leader_epoch().is_some())
                     })
                 })
                 .map(|node| node.id)

@@ -3,7 +3,7 @@
 use meridian_metadata::driver;
 use meridian_metadata::placement::ChangeMembers;
 use meridian_mirror::{ConnectionsInput, FeedInput, LinkEffect, LinkInput, RejectReason};
-use meridian_shard::{Effect, FenceResponse, ShardKind, Input, Message};
+use meridian_shard::{Effect, FenceResponse, Input, Message, ShardKind};
 
 use meridian_storage::{Damage, DamageKind};
 

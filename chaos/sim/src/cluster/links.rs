@@ -7,13 +7,13 @@ use meridian_mirror::{
     RejectReason, mirror_state,
 };
 use meridian_shard::checkpoint_queue::FrameSource;
-use meridian_shard::{ShardKind, Input, Progress};
+use meridian_shard::{Input, Progress, ShardKind};
 use meridian_storage::Frame;
 use meridian_types::mutant::{self, Mutant};
 use meridian_types::{NodeId, Origin, ShardId};
 
 use super::catalog_rows::region_id;
-use super::{ProcessId, Event, SourceMessage, SimCluster, labels, skipping};
+use super::{Event, ProcessId, SimCluster, SourceMessage, labels, skipping};
 use crate::check::Invariant;
 use crate::node::SourceSession;
 
@@ -66,7 +66,13 @@ impl SimCluster {
     }
 
     /// Completes an attempt to open an additional connection, unless it was superseded.
-    pub(super) fn open_extra_connection(&mut self, pid: ProcessId, region: usize, node: NodeId, attempt: u64) {
+    pub(super) fn open_extra_connection(
+        &mut self,
+        pid: ProcessId,
+        region: usize,
+        node: NodeId,
+        attempt: u64,
+    ) {
         let Some(link) = self.process(pid).and_then(|process| process.links.get_mut(&region)) else { return };
         if link.opening.get(&node) != Some(&attempt) {
             return;
@@ -98,7 +104,8 @@ impl SimCluster {
                 },
             );
         }
-        self.connections.insert(connection, Connection { sink: pid, source: source_pid, id, arrivals: [0, 0] });
+        self.connections
+            .insert(connection, Connection { sink: pid, source: source_pid, id, arrivals: [0, 0] });
         self.coverage.hit("link: connected");
         let delay = 500 + self.random_up_to(self.swarm.max_wan_delay);
         self.schedule_after(delay, Event::LinkConnected(connection));
@@ -148,11 +155,14 @@ impl SimCluster {
                     self.coverage.hit("link: Append");
                     let (first, last) = (frames.first(), frames.last());
                     let range = first.zip(last).map(|(first, last)| (first.header.seq, last.header.seq));
-                    self.trace
-                        .line(self.now, format_args!("the link of {} appends {range:?} of {shard}", pid.node));
+                    self.trace.line(
+                        self.now,
+                        format_args!("the link of {} appends {range:?} of {shard}", pid.node),
+                    );
                     let missed = usize::from(mutant::is(Mutant::ResumeTooFar));
                     let frames: Vec<Frame> = frames.into_iter().skip(missed).collect();
-                    let Some(frames) = skipping::buffer_if_skipping(self, pid, shard, epoch, FrameSource::Link, frames)
+                    let Some(frames) =
+                        skipping::buffer_if_skipping(self, pid, shard, epoch, FrameSource::Link, frames)
                     else {
                         continue;
                     };
@@ -200,7 +210,12 @@ impl SimCluster {
     }
 
     /// Sends a message on a link. `direction` is 0 towards the source and 1 towards the mirror.
-    pub(super) fn send_on_link(&mut self, connection: u64, direction: usize, message: Result<SourceMessage, LinkEffect>) {
+    pub(super) fn send_on_link(
+        &mut self,
+        connection: u64,
+        direction: usize,
+        message: Result<SourceMessage, LinkEffect>,
+    ) {
         let delay = 100 + self.random_up_to(self.swarm.max_wan_delay);
         let time = self.now + delay;
         let Some(conn) = self.connections.get_mut(&connection) else { return };
@@ -246,7 +261,8 @@ impl SimCluster {
                     );
                     self.record_result(Invariant::NoFault, Err(violation));
                 }
-                let rejection = ConnectionsInput::Rejected { connection: id, shard, reason, last_seq, message, holders };
+                let rejection =
+                    ConnectionsInput::Rejected { connection: id, shard, reason, last_seq, message, holders };
                 return self.step_link(pid, region, rejection);
             }
             SourceMessage::Feed(_) => return,
@@ -309,8 +325,13 @@ impl SimCluster {
         let links: Vec<(usize, bool)> = others.filter_map(carries).collect();
         let Some(host) = self.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
         host.report_scheduled = false;
-        let progress =
-            Progress::new(&host.replica, host.applied_hlc, host.totals, host.written_mark, host.fault.clone());
+        let progress = Progress::new(
+            &host.replica,
+            host.applied_hlc,
+            host.totals,
+            host.written_mark,
+            host.fault.clone(),
+        );
         for (region, is_past) in links {
             if is_past {
                 self.coverage.hit("link: carries a past incarnation's shard");

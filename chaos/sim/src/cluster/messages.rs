@@ -2,12 +2,12 @@
 
 use meridian_metadata::driver::Input as DriverInput;
 use meridian_shard::checkpoint_queue::FrameSource;
-use meridian_shard::{ShardKind, Input, LogPoint, Message};
+use meridian_shard::{Input, LogPoint, Message, ShardKind};
 use meridian_storage::Promise;
 use meridian_types::mutant::{self, Mutant};
 use meridian_types::{LeaderEpoch, NodeId, ShardId};
 
-use super::{ProcessId, Event, Packet, SimCluster, damage, skipping};
+use super::{Event, Packet, ProcessId, SimCluster, damage, skipping};
 use crate::network::pair;
 
 impl SimCluster {
@@ -24,7 +24,8 @@ impl SimCluster {
         }
         let delay = if from == to { 50 } else { 50 + self.random_up_to(self.swarm.max_lan_delay) };
         let reorder = self.swarm.reorder && from != to;
-        let is_replication = matches!(packet, Packet::Replica(_, Message::Frames { .. } | Message::Committed { .. }));
+        let is_replication =
+            matches!(packet, Packet::Replica(_, Message::Frames { .. } | Message::Committed { .. }));
         let time = self.network.arrival_time(from, to, self.now + delay, reorder, is_replication);
         let connection = self.network.connection(from, to);
         // A duplicate flush report may arrive several epochs later, and must then be ignored.
@@ -103,7 +104,13 @@ impl SimCluster {
         true
     }
 
-    pub(super) fn on_replica_message(&mut self, from: NodeId, to: ProcessId, shard: ShardId, message: Message) {
+    pub(super) fn on_replica_message(
+        &mut self,
+        from: NodeId,
+        to: ProcessId,
+        shard: ShardId,
+        message: Message,
+    ) {
         let message = match message {
             Message::Match { epoch, attempt, point, .. } if mutant::is(Mutant::DoubtEndsEarly) => {
                 Message::Match { epoch, attempt, point, end: Some(point.seq) }
@@ -116,7 +123,9 @@ impl SimCluster {
         let (lookup, is_mirror) = (host.replica.required_lookup(&message), host.home == ShardKind::Mirror);
         let applied_point = lookup.and_then(|(seq, epoch)| match &message {
             // As in the shard task: the frame was deleted, so it can no longer be compared.
-            Message::Probe { point, is_trusted, .. } if process.reader.is_dropped(shard, seq).unwrap_or(false) => {
+            Message::Probe { point, is_trusted, .. }
+                if process.reader.is_dropped(shard, seq).unwrap_or(false) =>
+            {
                 Some(if *is_trusted || is_mirror { *point } else { LogPoint::START })
             }
             _ => process.newest(shard, seq, epoch),
@@ -134,7 +143,8 @@ impl SimCluster {
         let message = match message {
             Message::Frames { epoch, frames, committed } => {
                 let sender = FrameSource::Leader(from, committed);
-                let Some(frames) = skipping::buffer_if_skipping(self, to, shard, epoch, sender, frames) else {
+                let Some(frames) = skipping::buffer_if_skipping(self, to, shard, epoch, sender, frames)
+                else {
                     return;
                 };
                 Message::Frames { epoch, frames, committed }
@@ -237,7 +247,9 @@ impl SimCluster {
     pub(super) fn schedule_feeds(&mut self, pid: ProcessId, shard: ShardId) {
         let Some(host) = self.process(pid).and_then(|process| process.hosts.get(&shard)) else { return };
         let (end, committed) = (host.replica.end().seq, host.replica.marks().committed);
-        let due = |feed: &&crate::host::FollowerFeed| !feed.scheduled && (feed.next <= end || feed.sent_committed < committed);
+        let due = |feed: &&crate::host::FollowerFeed| {
+            !feed.scheduled && (feed.next <= end || feed.sent_committed < committed)
+        };
         let due: Vec<NodeId> = host.feeds.iter().filter(|(_, feed)| due(feed)).map(|(to, _)| *to).collect();
         for to in due {
             self.schedule_feed(pid, shard, to);

@@ -10,18 +10,18 @@ mod clients;
 mod crashes;
 mod damage;
 mod disk;
-mod retention;
 mod event;
 mod faults;
-mod recovery;
-mod rows;
+mod labels;
 mod links;
 mod messages;
-mod labels;
 mod observe;
 mod placement;
+mod recovery;
 mod replicas;
 mod restore;
+mod retention;
+mod rows;
 mod sessions;
 mod skipping;
 mod truncation;
@@ -35,7 +35,7 @@ use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use crate::check::stored::StoredLog;
-use crate::check::{Invariant, Checkers};
+use crate::check::{Checkers, Invariant};
 use crate::coverage::Coverage;
 use crate::network::Network;
 use crate::node::Node;
@@ -45,7 +45,7 @@ use crate::swarm::SwarmConfig;
 use crate::trace::Trace;
 use catalog::CatalogLog;
 use clients::Clients;
-pub use event::{ProcessId, Event, Packet, SourceMessage};
+pub use event::{Event, Packet, ProcessId, SourceMessage};
 use links::Connection;
 use placement::PlacementGroup;
 use restore::PastIncarnations;
@@ -157,7 +157,8 @@ impl SimCluster {
 
     /// Runs the history: the fault phase, recovery, then the final checks.
     pub fn run(&mut self) {
-        let is_too_short = |cluster: &Self| cluster.operations < MIN_OPERATIONS || cluster.faults < MIN_FAULT_COUNT;
+        let is_too_short =
+            |cluster: &Self| cluster.operations < MIN_OPERATIONS || cluster.faults < MIN_FAULT_COUNT;
         while !self.has_violation() && (self.now < self.swarm.fault_duration || is_too_short(self)) {
             self.run_next_event();
         }
@@ -303,7 +304,9 @@ impl SimCluster {
             Event::Connected { node, peer, connection } => self.on_connected(node, peer, connection),
             Event::FeedFollower { pid, shard, to } => self.feed_follower(pid, shard, to),
             Event::Heartbeat(pid) => self.send_heartbeat(pid),
-            Event::ConfirmTimeout(pid, shard, request) => sessions::on_leadership_confirmed(self, pid, shard, request, None),
+            Event::ConfirmTimeout(pid, shard, request) => {
+                sessions::on_leadership_confirmed(self, pid, shard, request, None)
+            }
             Event::GroupTick(group) => self.group_tick(group),
             Event::LeadershipTick(group, leadership) => self.leadership_tick(group, leadership),
             Event::EndLeadership(group, leadership) => self.end_leadership(group, leadership),
@@ -317,7 +320,9 @@ impl SimCluster {
             Event::Restore(region) => restore::restore(self, region),
             Event::LinkTick(pid) => self.link_tick(pid),
             Event::LinkConnect(pid, region) => self.link_connect(pid, region),
-            Event::LinkOpened(pid, region, node, attempt) => self.open_extra_connection(pid, region, node, attempt),
+            Event::LinkOpened(pid, region, node, attempt) => {
+                self.open_extra_connection(pid, region, node, attempt)
+            }
             Event::LinkConnected(connection) => self.on_link_connected(connection),
             Event::LinkRequest(connection, request) => sessions::on_link_request(self, connection, *request),
             Event::LinkReply(connection, reply) => self.on_link_reply(connection, *reply),
@@ -325,15 +330,21 @@ impl SimCluster {
             Event::SessionInput(connection, input) => sessions::step_session(self, connection, *input),
             Event::ReportMirror(pid, shard) => self.report_mirror(pid, shard),
             Event::WriteAppliedMark(pid, shard) => self.write_applied_mark(pid, shard),
-            Event::PlacementResponse { pid, shard, read_index } => damage::on_placement_response(self, pid, shard, read_index),
+            Event::PlacementResponse { pid, shard, read_index } => {
+                damage::on_placement_response(self, pid, shard, read_index)
+            }
             Event::Repair(pid) => damage::start_repairs(self, pid),
             Event::RepairFrom(pid, sources, range) => damage::repair_from(self, pid, sources, range),
-            Event::ReplicaMessage { from, to, shard, message } => self.on_replica_message(from, to, shard, *message),
+            Event::ReplicaMessage { from, to, shard, message } => {
+                self.on_replica_message(from, to, shard, *message)
+            }
             Event::Operation => self.run_operation(),
             Event::Publish { node, client, ticket, publish } => {
                 self.on_publish(node, client, ticket, *publish)
             }
-            Event::PublishResponse { client, batch, response } => self.on_publish_response(client, batch, response),
+            Event::PublishResponse { client, batch, response } => {
+                self.on_publish_response(client, batch, response)
+            }
             Event::TimedOut { client, ticket } => self.on_timeout(client, ticket),
             Event::SendPending(client) => self.send_pending(client),
             Event::Fault => self.inject_random_fault(),

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use meridian_shard::{Ack, ShardKind, Rejection, RequestId};
+use meridian_shard::{Ack, Rejection, RequestId, ShardKind};
 use meridian_storage::Frame;
 use meridian_types::{NodeId, Seq, ShardId};
 
-use super::{ProcessId, Event, SimCluster, sessions};
+use super::{Event, ProcessId, SimCluster, sessions};
+use crate::check::contiguity::ContiguityChecker;
 use crate::check::durable_ack::DurableAck;
 use crate::check::monotonic_hlc::MonotonicHlc;
-use crate::check::contiguity::ContiguityChecker;
 use crate::check::{Invariant, committed_visible, reads, same_bytes};
 use crate::host::PendingRequest;
 
@@ -26,7 +26,8 @@ pub(super) fn check_append(world: &mut SimCluster, pid: ProcessId, shard: ShardI
     let result = ContiguityChecker::check_append(pid.node, previous.as_ref(), frame);
     world.record_result(Invariant::NoGapOrDuplicate, result);
     if is_origin_leader {
-        let result = world.checkers.one_writer.check_write((pid.node, boot), home == ShardKind::Origin, leads, frame);
+        let result =
+            world.checkers.one_writer.check_write((pid.node, boot), home == ShardKind::Origin, leads, frame);
         world.record_result(Invariant::OneWriter, result);
         let result = DurableAck::check_append(&world.checkers.reference, pid.node, frame);
         world.record_result(Invariant::DurableAck, result);
@@ -34,8 +35,12 @@ pub(super) fn check_append(world: &mut SimCluster, pid: ProcessId, shard: ShardI
         world.record_result(Invariant::MonotonicHlc, result);
     }
     if home == ShardKind::Mirror {
-        let result =
-            committed_visible::check_sent(&world.checkers.reference, pid.node, "a copy", std::slice::from_ref(frame));
+        let result = committed_visible::check_sent(
+            &world.checkers.reference,
+            pid.node,
+            "a copy",
+            std::slice::from_ref(frame),
+        );
         world.record_result(Invariant::OnlyCommittedVisible, result);
     }
 }
@@ -102,15 +107,21 @@ pub(super) fn check_committed(world: &mut SimCluster, pid: ProcessId, shard: Sha
         let Some(host) = world.process(pid).and_then(|process| process.hosts.get(&shard)) else { return };
         let new_frames: Vec<Frame> =
             host.log.get(index(end.next())..=index(committed)).map(<[Frame]>::to_vec).unwrap_or_default();
-        world
-            .trace
-            .line(world.now, format_args!("{} commits {shard} from {last_checked} up to {committed}", pid.node));
+        world.trace.line(
+            world.now,
+            format_args!("{} commits {shard} from {last_checked} up to {committed}", pid.node),
+        );
         for frame in new_frames {
             let result = world.checkers.contiguity.check_commit(&frame);
             world.record_result(Invariant::NoGapOrDuplicate, result);
             let result = world.checkers.hlc.check_commit(&frame);
             world.record_result(Invariant::MonotonicHlc, result);
-            if world.past.known_chains.get(&shard).is_some_and(|known_chains| !known_chains.contains(&frame.header.chain.0)) {
+            if world
+                .past
+                .known_chains
+                .get(&shard)
+                .is_some_and(|known_chains| !known_chains.contains(&frame.header.chain.0))
+            {
                 let seq = frame.header.seq;
                 let message = format!(
                     "node {} commits frame {seq} of shard {shard}, whose incarnation was over",
@@ -125,8 +136,10 @@ pub(super) fn check_committed(world: &mut SimCluster, pid: ProcessId, shard: Sha
             world.checkers.reference.push(shard, frame, epoch.unwrap_or_default());
         }
     }
-    let invariant = if home == ShardKind::Mirror { Invariant::OnlyCommittedVisible } else { Invariant::SameBytes };
-    let result = same_bytes::check_commit(&world.checkers.reference, pid.node, shard, committed, last.as_ref());
+    let invariant =
+        if home == ShardKind::Mirror { Invariant::OnlyCommittedVisible } else { Invariant::SameBytes };
+    let result =
+        same_bytes::check_commit(&world.checkers.reference, pid.node, shard, committed, last.as_ref());
     world.record_result(invariant, result);
 }
 
@@ -154,12 +167,19 @@ pub(super) fn on_ack(world: &mut SimCluster, pid: ProcessId, shard: ShardId, req
     }
     let Some(PendingRequest::Publish { client, ticket: batch, publish }) = pending else { return };
     let origin_shard = ShardId { origin: ack.lane.origin, ..shard };
-    let result = world.checkers.durable_ack.check_ack(&world.checkers.reference, origin_shard, &ack, &publish.batch);
+    let result =
+        world.checkers.durable_ack.check_ack(&world.checkers.reference, origin_shard, &ack, &publish.batch);
     world.record_result(Invariant::DurableAck, result);
     respond_to_client(world, client, batch, Ok(ack));
 }
 
-pub(super) fn on_reject(world: &mut SimCluster, pid: ProcessId, shard: ShardId, request: RequestId, reject: Rejection) {
+pub(super) fn on_reject(
+    world: &mut SimCluster,
+    pid: ProcessId,
+    shard: ShardId,
+    request: RequestId,
+    reject: Rejection,
+) {
     world.coverage.hit(match &reject {
         Rejection::NotLeader => "reject: NotLeader",
         Rejection::ProducerFenced { .. } => "reject: ProducerFenced",
@@ -175,12 +195,20 @@ pub(super) fn on_reject(world: &mut SimCluster, pid: ProcessId, shard: ShardId, 
             host.pending_requests.remove(&request);
             respond_to_client(world, client, batch, Err(reject));
         }
-        Some(PendingRequest::Confirm { .. }) => sessions::on_leadership_confirmed(world, pid, shard, request, None),
+        Some(PendingRequest::Confirm { .. }) => {
+            sessions::on_leadership_confirmed(world, pid, shard, request, None)
+        }
         Some(PendingRequest::Read { .. }) | None => drop(host.pending_requests.remove(&request)),
     }
 }
 
-pub(super) fn on_readable(world: &mut SimCluster, pid: ProcessId, shard: ShardId, request: RequestId, committed: Seq) {
+pub(super) fn on_readable(
+    world: &mut SimCluster,
+    pid: ProcessId,
+    shard: ShardId,
+    request: RequestId,
+    committed: Seq,
+) {
     let Some(host) = world.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
     if let Some(PendingRequest::Confirm { .. }) = host.pending_requests.get(&request) {
         return sessions::on_leadership_confirmed(world, pid, shard, request, Some(committed));

@@ -5,11 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use meridian_metadata::driver::{Config, Driver, Effect, Heartbeat, Input, LeaderReport};
-use meridian_metadata::members::{MemberState, VoterPolicy, LeaderView, MembershipStep, DesiredMember, next_step};
-use meridian_metadata::placement::{ChangeMembers, Command, Bootstrap, Join, Placement, ShardRow, reply_from_bytes};
+use meridian_metadata::members::{
+    DesiredMember, LeaderView, MemberState, MembershipStep, VoterPolicy, next_step,
+};
+use meridian_metadata::placement::{
+    Bootstrap, ChangeMembers, Command, Join, Placement, ShardRow, reply_from_bytes,
+};
 use meridian_types::{NodeId, Origin, RegionId, Seq, ShardId};
 
-use super::{ProcessId, Event, Packet, SimCluster, labels};
+use super::{Event, Packet, ProcessId, SimCluster, labels};
 use crate::check::Invariant;
 use crate::node::{CLUSTER_UUID, Node, disk_uuid};
 
@@ -56,7 +60,7 @@ impl SimCluster {
         let group = self.new_group(region, origin, nodes.clone(), Holders::new());
         for id in nodes {
             let node = Node::new(id, region, self.seed, (self.catalog.state.clone(), self.catalog.log.len()));
-            self.nodes.insert(id, Node { group,  origin, ..node });
+            self.nodes.insert(id, Node { group, origin, ..node });
         }
         self.current_groups.push(group);
     }
@@ -132,7 +136,8 @@ impl SimCluster {
                 let leadership = self.next_id();
                 let mut driver = Driver::new(self.driver_config(group), self.monotonic_time());
                 let process = self.nodes.get(&node).and_then(|node| node.process.as_ref());
-                for (heartbeat, received_at) in process.iter().flat_map(|process| process.heartbeats.values()) {
+                for (heartbeat, received_at) in process.iter().flat_map(|process| process.heartbeats.values())
+                {
                     driver.seed_heartbeat(heartbeat.clone(), *received_at);
                 }
                 self.groups[group].leader = Some((node, leadership));
@@ -176,7 +181,10 @@ impl SimCluster {
         let voters: BTreeSet<NodeId> = entry.voters.iter().copied().collect();
         let members = desired.keys().chain(&voters).map(|id| (*id, reach(*id))).collect();
         let observed = LeaderView { voters, members, is_joint: false };
-        let Some(MembershipStep::SetVoters(voters)) = next_step(VoterPolicy::Placement, &desired, &observed) else { return };
+        let Some(MembershipStep::SetVoters(voters)) = next_step(VoterPolicy::Placement, &desired, &observed)
+        else {
+            return;
+        };
         self.coverage.hit("placement: others vote");
         self.trace.line(self.now, format_args!("{voters:?} vote in {}", self.groups[group].origin));
         let leader_stays = voters.contains(&leader);
@@ -275,14 +283,22 @@ impl SimCluster {
     }
 
     /// Commits a proposal after a delay, or loses it. The proposer may not learn the outcome.
-    pub(super) fn propose(&mut self, group: usize, proposer: Option<(u64, NodeId, bool)>, changes: Vec<ChangeMembers>) {
+    pub(super) fn propose(
+        &mut self,
+        group: usize,
+        proposer: Option<(u64, NodeId, bool)>,
+        changes: Vec<ChangeMembers>,
+    ) {
         let command = Command { changes }.to_bytes();
         let has_quorum = match proposer {
             Some((_, node, deposed)) => !deposed && self.reaches_majority(group, node),
             None => true,
         };
-        let (percent, max_delay) =
-            if has_quorum { (97, 2 * self.swarm.max_lan_delay + 2 * self.swarm.max_sync_delay) } else { (40, 1_500_000) };
+        let (percent, max_delay) = if has_quorum {
+            (97, 2 * self.swarm.max_lan_delay + 2 * self.swarm.max_sync_delay)
+        } else {
+            (40, 1_500_000)
+        };
         let delay = 500 + self.random_up_to(max_delay);
         if self.chance(percent) {
             if !has_quorum {
@@ -304,7 +320,11 @@ impl SimCluster {
         let ids: Vec<NodeId> =
             self.nodes.values().filter(|node| node.group == group).map(|node| node.id).collect();
         for id in ids {
-            let delay = if Some(id) == leader { self.random_up_to(2_000) } else { self.random_up_to(self.swarm.apply_lag) };
+            let delay = if Some(id) == leader {
+                self.random_up_to(2_000)
+            } else {
+                self.random_up_to(self.swarm.apply_lag)
+            };
             self.schedule_after(delay, Event::ApplyPlacement(id));
         }
     }
@@ -328,7 +348,9 @@ impl SimCluster {
             let reply = meridian_metadata::StateMachine::apply(&mut node.placement, command);
             match reply.and_then(|reply| reply_from_bytes(&reply)) {
                 Ok(reply) => replies.push(reply),
-                Err(error) => return self.record_result(Invariant::CoreAssertions, Err(format!("placement: {error}"))),
+                Err(error) => {
+                    return self.record_result(Invariant::CoreAssertions, Err(format!("placement: {error}")));
+                }
             }
         }
         node.placement_applied = end;

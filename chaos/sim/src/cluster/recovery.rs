@@ -65,7 +65,9 @@ fn shard_problem(world: &SimCluster, region: usize, shard: ShardId) -> Option<St
         return Some("its placement group has no leader".into());
     };
     let Some(row) = leader_node.placement.shard(shard) else { return Some("it is not placed".into()) };
-    let Some(elected) = row.leader() else { return Some(format!("nobody is elected in {}", row.latest_epoch)) };
+    let Some(elected) = row.leader() else {
+        return Some(format!("nobody is elected in {}", row.latest_epoch));
+    };
     // A set that shrank to damaged replicas cannot be repaired without another region. See the limits in
     // docs/internals/placement.md.
     let damaged = |id: &NodeId| {
@@ -137,7 +139,8 @@ pub(super) fn run_final_checks(world: &mut SimCluster) {
                     same_bytes::check_full_log(models, id, shard, restore::end_of(world, shard), &read)
                 });
                 world.record_result(Invariant::SameBytes, result);
-                let (holder, log) = (format!("the disk of node {id}"), (shard, restore::end_of(world, shard)));
+                let (holder, log) =
+                    (format!("the disk of node {id}"), (shard, restore::end_of(world, shard)));
                 let result = world.checkers.rows.check_rows(&holder, log, &rows, true);
                 world.record_result(Invariant::RowsMatchLog, result);
                 retained += rows.len() as u64;
@@ -148,7 +151,8 @@ pub(super) fn run_final_checks(world: &mut SimCluster) {
     }
     world.coverage.add("end: frame compared", frames);
     world.coverage.add("end: kept row compared", retained);
-    let past: Vec<(ShardId, Seq)> = world.past.survived.iter().map(|(shard, retained)| (*shard, *retained)).collect();
+    let past: Vec<(ShardId, Seq)> =
+        world.past.survived.iter().map(|(shard, retained)| (*shard, *retained)).collect();
     for (shard, retained) in past {
         let result = incarnations::check_survived(shard, retained, restore::end_of(world, shard));
         world.record_result(Invariant::SurvivorDataRetained, result);

@@ -8,7 +8,7 @@ use meridian_types::mutant::{self, Mutant};
 use meridian_types::{LogEnd, NodeId, Seq, SetVersion, ShardId};
 
 use super::messages::epoch_of;
-use super::{ProcessId, Event, Packet, SimCluster, damage, rows, labels, observe, sessions, skipping};
+use super::{Event, Packet, ProcessId, SimCluster, damage, labels, observe, rows, sessions, skipping};
 use crate::check::Invariant;
 use crate::check::{marks, promises};
 use crate::host::{FollowerFeed, UnappliedFrame};
@@ -105,7 +105,13 @@ impl SimCluster {
             Effect::Feed { to, epoch, after } => {
                 let connection = self.network.connection(local_node, to);
                 if let Some(host) = self.process(pid).and_then(|process| process.hosts.get_mut(&shard)) {
-                    let feed = FollowerFeed { epoch, next: after.next(), sent_committed: Seq::ZERO, connection, scheduled: false };
+                    let feed = FollowerFeed {
+                        epoch,
+                        next: after.next(),
+                        sent_committed: Seq::ZERO,
+                        connection,
+                        scheduled: false,
+                    };
                     host.feeds.insert(to, feed);
                     self.schedule_feed(pid, shard, to);
                 }
@@ -121,12 +127,17 @@ impl SimCluster {
                 observe::on_ack(self, pid, shard, request, ack);
             }
             Effect::Reject { request, reason } => observe::on_reject(self, pid, shard, request, reason),
-            Effect::ReadConfirmed { request, committed } => observe::on_readable(self, pid, shard, request, committed),
+            Effect::ReadConfirmed { request, committed } => {
+                observe::on_readable(self, pid, shard, request, committed)
+            }
             Effect::Fault(fault) => {
                 if let Some(host) = self.process(pid).and_then(|process| process.hosts.get_mut(&shard)) {
                     host.fault = Some(fault.clone());
                 }
-                self.record_result(Invariant::NoFault, Err(format!("node {local_node} faults shard {shard}: {fault}")));
+                self.record_result(
+                    Invariant::NoFault,
+                    Err(format!("node {local_node} faults shard {shard}: {fault}")),
+                );
             }
         }
     }
@@ -229,7 +240,9 @@ impl SimCluster {
         let count = usize::try_from(through.0 - applied.0).unwrap_or(usize::MAX).min(host.unapplied.len());
         let frames: Vec<UnappliedFrame> = host.unapplied.drain(..count).collect();
         if frames.iter().any(|frame| !frame.flushed) {
-            let message = format!("node {local_node} applies frames of {shard} up to {through} before they are flushed");
+            let message = format!(
+                "node {local_node} applies frames of {shard} up to {through} before they are flushed"
+            );
             return self.record_result(Invariant::MarksInOrder, Err(message));
         }
         for frame in &frames {
@@ -242,7 +255,10 @@ impl SimCluster {
         }
         let effects: Vec<FrameEffects> = frames.iter().map(|frame| frame.effects.clone()).collect();
         if let Err(error) = index.apply(shard, &effects) {
-            return self.record_result(Invariant::CoreAssertions, Err(format!("node {local_node}: the index takes nothing: {error}")));
+            return self.record_result(
+                Invariant::CoreAssertions,
+                Err(format!("node {local_node}: the index takes nothing: {error}")),
+            );
         }
         if frames.is_empty() {
             return;
@@ -295,12 +311,19 @@ impl SimCluster {
         });
         if leads.is_some() && leads != previous_epoch {
             self.coverage.hit("replica: begins to lead");
-            self.trace.line(self.now, format_args!("{local_node} leads {shard} in {:?} over {members:?}", leads));
+            self.trace
+                .line(self.now, format_args!("{local_node} leads {shard} in {:?} over {members:?}", leads));
             self.inject_targeted_fault(local_node);
         }
     }
 
-    pub(super) fn check_promise(&mut self, pid: ProcessId, shard: ShardId, action: &str, epoch: meridian_types::LeaderEpoch) {
+    pub(super) fn check_promise(
+        &mut self,
+        pid: ProcessId,
+        shard: ShardId,
+        action: &str,
+        epoch: meridian_types::LeaderEpoch,
+    ) {
         let Some(host) = self.process(pid).and_then(|process| process.hosts.get(&shard)) else { return };
         let mut promised = host.replica.promised();
         // A promise that was once synced still binds, even if damage has erased it.

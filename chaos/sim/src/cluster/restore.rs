@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use meridian_metadata::catalog::{Change, Outcome, PastIncarnation as Left, RestoreRegion};
+use meridian_metadata::catalog::{Change, Outcome, PastIncarnation, RestoreRegion};
 use meridian_types::{NodeId, Origin, Seq, ShardId, ShardNo};
 use rand::RngExt as _;
 
@@ -170,7 +170,10 @@ pub(super) fn restore(world: &mut SimCluster, region: usize) {
         lost,
         past: vec![surviving_data(world, old_origin, region)],
     };
-    let Some(Outcome::RegionRestored(row)) = world.commit_catalog_change(Change::RestoreRegion(restore)) else { return };
+    let Some(Outcome::RegionRestored(row)) = world.commit_catalog_change(Change::RestoreRegion(restore))
+    else {
+        return;
+    };
     world.coverage.hit("operator: a region is restored");
     let group = world.new_group(region, row.origin(), row.founders.clone(), row.holders());
     world.current_groups[region] = group;
@@ -187,7 +190,8 @@ pub(super) fn restore(world: &mut SimCluster, region: usize) {
 /// Returns an ID that no node of the region has ever used.
 pub(super) fn next_node_id(world: &SimCluster, region: usize, new_nodes: &[NodeId]) -> NodeId {
     let used_ids = world.nodes.keys().chain(world.lost_disks.keys()).chain(new_nodes);
-    let highest = used_ids.copied().filter(|id| SimCluster::region_of(*id) == region).max().unwrap_or_default();
+    let highest =
+        used_ids.copied().filter(|id| SimCluster::region_of(*id) == region).max().unwrap_or_default();
     NodeId(highest.0.max((region as u32 + 1) * 100) + 1)
 }
 
@@ -204,7 +208,7 @@ fn flush_reachable(world: &mut SimCluster) {
 }
 
 /// Collects what the reachable nodes report about the incarnation that is ending.
-fn surviving_data(world: &SimCluster, origin: Origin, region: usize) -> Left {
+fn surviving_data(world: &SimCluster, origin: Origin, region: usize) -> PastIncarnation {
     let reachable = world.nodes.values().filter(|node| node.frozen_until <= world.now);
     let reports: Vec<_> = reachable
         .filter_map(|node| {
@@ -215,7 +219,7 @@ fn surviving_data(world: &SimCluster, origin: Origin, region: usize) -> Left {
             Some((node.id, node.region == region, hosts.map(|(shard, host)| applied(shard, host)).collect()))
         })
         .collect();
-    Left::from_reports(origin, world.swarm.shards, &reports)
+    PastIncarnation::from_reports(origin, world.swarm.shards, &reports)
 }
 
 /// Returns the highest applied seq of `shard` among the reachable nodes.

@@ -8,7 +8,7 @@ use meridian_storage::{FrameLocation, WriteError};
 use meridian_types::mutant::{self, Mutant};
 use meridian_types::{Cursor, Lane, Offset, Seq, ShardId};
 
-use super::{ProcessId, Event, SimCluster};
+use super::{Event, ProcessId, SimCluster};
 use crate::check::Invariant;
 
 /// Maximum number of files settled in one pass.
@@ -25,16 +25,22 @@ pub(super) fn run_retention(world: &mut SimCluster, pid: ProcessId) {
         if world.nodes.get(&pid.node).is_some_and(|node| node.disk.crashed()) {
             return world.crash(pid.node, true);
         }
-        return world.record_result(Invariant::CoreAssertions, Err(format!("node {} trims nothing: {error}", pid.node)));
+        return world.record_result(
+            Invariant::CoreAssertions,
+            Err(format!("node {} trims nothing: {error}", pid.node)),
+        );
     }
     let roll_file = world.chance(20);
     let Some(process) = world.process(pid) else { return };
     let (last, _) = process.volume.reader().end();
     let mut dead: Vec<(u64, u64)> =
         process.index.dead_bytes_by_file().into_iter().map(|(file, dead)| (dead.bytes, file)).collect();
-    dead.retain(|(_, file)| *file < last && process.settler.settled_files.iter().all(|(empty, _)| empty != file));
+    dead.retain(|(_, file)| {
+        *file < last && process.settler.settled_files.iter().all(|(empty, _)| empty != file)
+    });
     dead.sort_unstable();
-    process.settler.pending_files = dead.into_iter().rev().take(MAX_FILES_PER_PASS).map(|(_, file)| file).collect();
+    process.settler.pending_files =
+        dead.into_iter().rev().take(MAX_FILES_PER_PASS).map(|(_, file)| file).collect();
     if roll_file && matches!(process.volume.release(&[], &[]), Err(WriteError::Fatal(_))) {
         return world.crash(pid.node, true);
     }
@@ -100,13 +106,21 @@ pub(super) fn settle(world: &mut SimCluster, pid: ProcessId) {
             world.crash(pid.node, true);
         }
         Err(error) => {
-            world.record_result(Invariant::RecoveryMatchesDisk, Err(format!("node {} cannot settle a file: {error}", pid.node)));
+            world.record_result(
+                Invariant::RecoveryMatchesDisk,
+                Err(format!("node {} cannot settle a file: {error}", pid.node)),
+            );
         }
     }
 }
 
 /// Updates the index once the rewritten frames are synced.
-pub(super) fn on_frames_rewritten(world: &mut SimCluster, pid: ProcessId, shard: ShardId, locations: &[Option<FrameLocation>]) {
+pub(super) fn on_frames_rewritten(
+    world: &mut SimCluster,
+    pid: ProcessId,
+    shard: ShardId,
+    locations: &[Option<FrameLocation>],
+) {
     let now = world.clock(pid.node);
     let Some(process) = world.process(pid) else { return };
     let settled = process.settler.finish_step(locations);
@@ -128,7 +142,9 @@ pub(super) fn release_files(world: &mut SimCluster, pid: ProcessId) {
     let inject_crash = !world.faults_stopped && world.chance(10);
     let ops = 1 + world.random_up_to(12);
     let Some(node) = world.nodes.get_mut(&pid.node) else { return };
-    let Some(process) = node.process.as_mut().filter(|process| process.generation == pid.generation) else { return };
+    let Some(process) = node.process.as_mut().filter(|process| process.generation == pid.generation) else {
+        return;
+    };
     let marks = match process.index.shards() {
         Ok(marks) => marks,
         Err(error) => return world.record_result(Invariant::CoreAssertions, Err(error.to_string())),
@@ -147,9 +163,12 @@ pub(super) fn release_files(world: &mut SimCluster, pid: ProcessId) {
             Err(_) => return world.crash(pid.node, true),
         }
         world.coverage.add("dropping: file released", released_files.len() as u64);
-        world.trace.line(world.now, format_args!("{} releases {released_files:?} of {settled_files:?}", pid.node));
+        world
+            .trace
+            .line(world.now, format_args!("{} releases {released_files:?} of {settled_files:?}", pid.node));
     }
-    process.settler.settled_files = settled_files.into_iter().filter(|(file, _)| !released_files.contains(file)).collect();
+    process.settler.settled_files =
+        settled_files.into_iter().filter(|(file, _)| !released_files.contains(file)).collect();
     // Flush again, so that the next startup replays from after the released files.
     if !is_early && !released_files.is_empty() && !world.make_index_durable(pid) {
         return;
@@ -161,7 +180,9 @@ pub(super) fn release_files(world: &mut SimCluster, pid: ProcessId) {
 /// Deletes released files after their grace period.
 pub(super) fn remove_files(world: &mut SimCluster, pid: ProcessId, files: &[u64]) {
     let Some(node) = world.nodes.get_mut(&pid.node) else { return };
-    let Some(process) = node.process.as_mut().filter(|process| process.generation == pid.generation) else { return };
+    let Some(process) = node.process.as_mut().filter(|process| process.generation == pid.generation) else {
+        return;
+    };
     for &file in files {
         if process.volume.recycle(file).is_err() {
             return world.crash(pid.node, true);

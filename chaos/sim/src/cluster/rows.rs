@@ -1,7 +1,7 @@
 //! Writes random key-value rows to logs, and checks them on the replicas that applied them.
 
 use bytes::Bytes;
-use meridian_shard::{Input, StoreRows, RequestId};
+use meridian_shard::{Input, RequestId, StoreRows};
 use meridian_storage::StateRow;
 use meridian_types::{Seq, ShardId, TenantId};
 use rand::RngExt as _;

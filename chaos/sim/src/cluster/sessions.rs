@@ -1,17 +1,17 @@
 //! Simulates the source's end of links: the I/O that the mirror server performs around the feed core. A source serves
 //! only applied frames.
 
-use meridian_mirror::{DurableMarks, DurableMark, FeedEffect, FeedInput, LinkEffect, SourceMark};
-use meridian_shard::{ShardKind, Input, ReplicaSet, RequestId};
+use meridian_mirror::{DurableMark, DurableMarks, FeedEffect, FeedInput, LinkEffect, SourceMark};
+use meridian_shard::{Input, ReplicaSet, RequestId, ShardKind};
 use meridian_storage::Frame;
 use meridian_types::mutant::{self, Mutant};
 use meridian_types::{LeaderEpoch, NodeId, RegionName, Seq, ShardId};
 
 use super::placement::PlacementGroup;
-use super::{ProcessId, Event, SourceMessage, SimCluster, labels};
+use super::{Event, ProcessId, SimCluster, SourceMessage, labels};
 use crate::check::durable_ack::DurableAck;
 use crate::check::{Invariant, committed_visible};
-use crate::host::{ShardHost, PendingRequest};
+use crate::host::{PendingRequest, ShardHost};
 
 pub(super) fn on_link_request(world: &mut SimCluster, connection: u64, request: LinkEffect) {
     let Some(pid) = world.connections.get(&connection).map(|entry| entry.source) else { return };
@@ -28,7 +28,12 @@ pub(super) fn on_link_request(world: &mut SimCluster, connection: u64, request: 
         LinkEffect::Fetch { shard, from, chain_before } => {
             let mark = process.hosts.get(&shard).map(source_mark).filter(|_| !is_elsewhere);
             if mark.is_some_and(|mark| mark.is_origin_leader && from.prev() > mark.seq) {
-                return confirm_leadership(world, pid, shard, PendingRequest::Confirm { connection, from, chain_before });
+                return confirm_leadership(
+                    world,
+                    pid,
+                    shard,
+                    PendingRequest::Confirm { connection, from, chain_before },
+                );
             }
             FeedInput::Fetch { shard, from, through: None, chain_before, mark }
         }
@@ -43,9 +48,17 @@ pub(super) fn on_link_request(world: &mut SimCluster, connection: u64, request: 
                 process.durable_marks = DurableMarks::default();
             }
             process.durable_marks.report(shard, &name, mark);
-            let reported = process.durable_marks.for_shard(shard).into_iter().find(|(region_name, _)| *region_name == name);
+            let reported = process
+                .durable_marks
+                .for_shard(shard)
+                .into_iter()
+                .find(|(region_name, _)| *region_name == name);
             let reported = reported.map(|(_, mark)| mark).unwrap_or_default();
-            let result = world.checkers.durable_marks.check_mark((pid.node, pid.generation, shard, region), mark, reported);
+            let result = world.checkers.durable_marks.check_mark(
+                (pid.node, pid.generation, shard, region),
+                mark,
+                reported,
+            );
             world.record_result(Invariant::DurableAck, result);
             return check_durable_mark(world, pid, shard, region, reported);
         }
@@ -92,7 +105,9 @@ pub(super) fn on_leadership_confirmed(
 ) {
     let Some(host) = world.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
     let mark = source_mark(host);
-    if let Some(PendingRequest::Confirm { connection, from, chain_before }) = host.pending_requests.remove(&request) {
+    if let Some(PendingRequest::Confirm { connection, from, chain_before }) =
+        host.pending_requests.remove(&request)
+    {
         let is_origin_leader = committed.is_some_and(|committed| committed < from.prev());
         let mark = Some(SourceMark { is_origin_leader, ..mark });
         step_session(world, connection, FeedInput::Fetch { shard, from, through: None, chain_before, mark });
@@ -100,17 +115,25 @@ pub(super) fn on_leadership_confirmed(
 }
 
 /// Checks that a frame reported as durable in another region is synced at a majority of the mirror's replicas.
-fn check_durable_mark(world: &mut SimCluster, pid: ProcessId, shard: ShardId, region: usize, mark: DurableMark) {
+fn check_durable_mark(
+    world: &mut SimCluster,
+    pid: ProcessId,
+    shard: ShardId,
+    region: usize,
+    mark: DurableMark,
+) {
     let Some(chain) = world.checkers.reference.chain(shard, mark.seq) else { return };
     // Until its replica set has settled, a leader reports what the previous set committed.
-    let hosted_by =
-        |group: &PlacementGroup| group.region == region && u32::from(group.origin.incarnation.0) == mark.hosting.0;
+    let hosted_by = |group: &PlacementGroup| {
+        group.region == region && u32::from(group.origin.incarnation.0) == mark.hosting.0
+    };
     let Some(group) = world.groups.iter().position(hosted_by) else { return };
     let sets = |through| world.replica_sets.range((group, shard, LeaderEpoch(0))..=(group, shard, through));
     let Some(newest) = sets(mark.hosting.1).next_back().map(|(_, set)| set.version) else { return };
     let stored = |id: NodeId| world.stored_log(id, shard);
     let status = format!("durable in region {region}, by node {}", pid.node);
-    let check_set = |set: &ReplicaSet| DurableAck::check_majority(&status, shard, (mark.seq, chain), set, stored);
+    let check_set =
+        |set: &ReplicaSet| DurableAck::check_majority(&status, shard, (mark.seq, chain), set, stored);
     // The set may change while a mark crosses the WAN, and a replica that left truncates its log. The frame is still durable if a majority
     // of a later set has it, because only that set elects leaders from then on.
     let all_sets = sets(LeaderEpoch(u32::MAX)).map(|(_, set)| set);
@@ -171,7 +194,8 @@ pub(super) fn step_session(world: &mut SimCluster, connection: u64, input: FeedI
                 });
                 if let FeedEffect::Push { frames, .. } = &reply {
                     let name = format!("node {to}");
-                    let verdict = committed_visible::check_sent(&world.checkers.reference, at.node, &name, frames);
+                    let verdict =
+                        committed_visible::check_sent(&world.checkers.reference, at.node, &name, frames);
                     world.record_result(Invariant::OnlyCommittedVisible, verdict);
                 }
                 let reply = match reply {
@@ -196,7 +220,8 @@ pub(super) fn session_tick(world: &mut SimCluster, connection: u64, count: u64) 
         step_session(world, connection, FeedInput::Advanced(shard, mark));
     }
     let session = world.process(pid).and_then(|process| process.sessions.get(&connection));
-    let requested: Vec<ShardId> = session.map(|session| session.feed.fetched_shards().collect()).unwrap_or_default();
+    let requested: Vec<ShardId> =
+        session.map(|session| session.feed.fetched_shards().collect()).unwrap_or_default();
     for shard in requested {
         // As in the mirror server: stop feeding shards that have moved away.
         if is_placed_elsewhere(world, pid, shard) {

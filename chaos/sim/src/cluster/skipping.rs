@@ -1,13 +1,13 @@
 //! Simulates a replica that skips to a checkpoint because its source has deleted the frames, using the production skip
 //! buffer. A shard does nothing else while it writes a checkpoint, so that is a single event here.
 
-use meridian_shard::checkpoint_queue::{QueueItem, FrameSource};
+use meridian_shard::checkpoint_queue::{FrameSource, QueueItem};
 use meridian_shard::{Input, Message};
 use meridian_storage::{DroppedRun, Entry, Frame, WriteError};
 use meridian_types::mutant::{self, Mutant};
 use meridian_types::{Lane, LeaderEpoch, Seq, ShardId, Timestamp};
 
-use super::{ProcessId, Event, SimCluster, rows, sessions};
+use super::{Event, ProcessId, SimCluster, rows, sessions};
 use crate::check::Invariant;
 
 /// Buffers frames that must wait for an earlier checkpoint. Otherwise returns them.
@@ -56,12 +56,18 @@ pub(super) fn drain_skip_buffer(world: &mut SimCluster, pid: ProcessId, shard: S
         let Some(next) = host.skip_buffer.next_item() else { return };
         let (epoch, checkpoint) = match next {
             QueueItem::Frames(epoch, FrameSource::Link, frames) => {
-                frames.into_iter().for_each(|frame| world.step_replica(local_node, shard, Input::Mirror { epoch, frame }));
+                frames
+                    .into_iter()
+                    .for_each(|frame| world.step_replica(local_node, shard, Input::Mirror { epoch, frame }));
                 continue;
             }
             QueueItem::Frames(epoch, FrameSource::Leader(node, committed), frames) => {
                 let message = Message::Frames { epoch, frames, committed };
-                world.step_replica(local_node, shard, Input::PeerMessage { node, message, applied_point: None });
+                world.step_replica(
+                    local_node,
+                    shard,
+                    Input::PeerMessage { node, message, applied_point: None },
+                );
                 continue;
             }
             QueueItem::Checkpoint(epoch, frame) => (epoch, frame),
@@ -87,7 +93,13 @@ pub(super) fn drain_skip_buffer(world: &mut SimCluster, pid: ProcessId, shard: S
 }
 
 /// Writes a checkpoint and skips the frames that it replaces. Returns false if that is not possible now.
-fn skip_to_checkpoint(world: &mut SimCluster, pid: ProcessId, shard: ShardId, checkpoint: &Frame, next: Seq) -> bool {
+fn skip_to_checkpoint(
+    world: &mut SimCluster,
+    pid: ProcessId,
+    shard: ShardId,
+    checkpoint: &Frame,
+    next: Seq,
+) -> bool {
     let retry_delay = world.swarm.max_sync_delay / 2 + 500;
     let Some(process) = world.process(pid) else { return false };
     if !process.queue.is_idle_for(shard) {
@@ -126,11 +138,19 @@ fn skip_to_checkpoint(world: &mut SimCluster, pid: ProcessId, shard: ShardId, ch
     process.direct_write = None;
     let Some(node) = world.nodes.get_mut(&pid.node) else { return false };
     node.stored.entry(shard).or_default().apply(&entry, &world.checkers.reference);
-    let result = world.checkers.retention.check_checkpoint(&world.checkers.reference, &format!("node {}", pid.node), shard, &dropped);
+    let result = world.checkers.retention.check_checkpoint(
+        &world.checkers.reference,
+        &format!("node {}", pid.node),
+        shard,
+        &dropped,
+    );
     world.record_result(Invariant::Retention, result);
     let skipped = location.map(|location| index.skip(shard, &dropped, location));
     let Some(Ok(skipped)) = skipped else {
-        world.record_result(Invariant::CoreAssertions, Err(format!("node {}: the index skips nothing: {skipped:?}", pid.node)));
+        world.record_result(
+            Invariant::CoreAssertions,
+            Err(format!("node {}: the index skips nothing: {skipped:?}", pid.node)),
+        );
         return false;
     };
     let missed = world.checkers.reference.between(shard, next, dropped.last()).to_vec();

@@ -25,14 +25,21 @@ pub(super) fn check_released_truncation(world: &mut SimCluster) {
     let end = idle_hosts.find_map(|(shard, host)| Some((*shard, host.log.last()?.header)));
     let Some((shard, last)) = end else { return };
     if let Err(error) = truncate_and_release(process, shard, last) {
-        return world.record_result(Invariant::CoreAssertions, Err(format!("node {id} releases no truncation: {error}")));
+        return world.record_result(
+            Invariant::CoreAssertions,
+            Err(format!("node {id} releases no truncation: {error}")),
+        );
     }
     world.coverage.hit("end: a truncation's file released");
     world.crash(id, false);
     world.start_node(id);
 }
 
-fn truncate_and_release(process: &mut Process, shard: ShardId, mut last: FrameHeader) -> Result<(), Box<dyn Error>> {
+fn truncate_and_release(
+    process: &mut Process,
+    shard: ShardId,
+    mut last: FrameHeader,
+) -> Result<(), Box<dyn Error>> {
     let (volume, index) = (&mut process.volume, &process.index);
     let from = last.seq.next();
     let mut extra_frames = Vec::new();

@@ -9,7 +9,7 @@ use meridian_types::{Cursor, Lane, Origin, Partition, RegionId, StreamId, Tenant
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt as _, SeedableRng as _};
 
-use crate::check::{Invariant, Checkers};
+use crate::check::{Checkers, Invariant};
 use crate::coverage::Coverage;
 use crate::trace::Trace;
 
@@ -77,7 +77,8 @@ impl<'a> Environment<'a> {
         if self.has_jumping_clock && self.fault_chance(500) {
             let before = self.clock_base;
             self.clock_base = START_TIME_MS + self.rng.random_range(0..20_000);
-            self.last_forward_jump = (self.clock_base > before).then_some(self.now).or(self.last_forward_jump);
+            self.last_forward_jump =
+                (self.clock_base > before).then_some(self.now).or(self.last_forward_jump);
             self.coverage.hit("delivery: the clock jumps");
         }
     }
@@ -99,7 +100,10 @@ impl<'a> Environment<'a> {
 
     /// The coordinator's clocks.
     pub fn clocks(&self) -> Now {
-        Now { instant: self.base_instant + Duration::from_millis(self.now), time: Timestamp(self.clock_base + self.now) }
+        Now {
+            instant: self.base_instant + Duration::from_millis(self.now),
+            time: Timestamp(self.clock_base + self.now),
+        }
     }
 
     /// Converts an instant to simulated milliseconds.

@@ -6,16 +6,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use meridian_coordination::departed::DepartedMembers;
-use meridian_coordination::group::{AssignedPartition, Commit, Group, LogTime, Heartbeat};
+use meridian_coordination::group::{AssignedPartition, Commit, Group, Heartbeat, LogTime};
 use meridian_coordination::queue::jobs::EventPosition;
 use meridian_coordination::stored::{GroupId, decode_group};
 use meridian_types::mutant::{self, Mutant};
 use meridian_types::{Cursor, Hlc, Partition, Timestamp};
 use rand::RngExt as _;
 
+use super::environment::{Environment, STREAM, group_id, lanes_of};
 use super::log::CoordinatorLog;
 use super::network::LossyNetwork;
-use super::environment::{STREAM, Environment, group_id, lanes_of};
 use crate::check::Invariant;
 use crate::check::handled::HandledEvents;
 use crate::check::holders::Holders;
@@ -85,7 +85,8 @@ impl Member {
                 if mutant::is(Mutant::CommitsWhatWasRead) { read } else { handled },
             );
         }
-        let owned = self.assigned.values().map(|assignment| (assignment.partition, assignment.epoch)).collect();
+        let owned =
+            self.assigned.values().map(|assignment| (assignment.partition, assignment.epoch)).collect();
         Message::Commit { member: self.id.clone(), owned, cursor }
     }
 
@@ -95,7 +96,8 @@ impl Member {
         }
         let before = std::mem::take(&mut self.assigned);
         for assignment in assigned {
-            let is_new = self.last_epochs.insert(assignment.partition, assignment.epoch) != Some(assignment.epoch);
+            let is_new =
+                self.last_epochs.insert(assignment.partition, assignment.epoch) != Some(assignment.epoch);
             // A partition that the member gave up returns to it if no other member needs it any more.
             if is_new || !assignment.is_revoked && !before.contains_key(&assignment.partition) {
                 for lane in lanes_of(assignment.partition) {
@@ -184,7 +186,8 @@ impl GroupSim {
     fn step_member(&mut self, env: &mut Environment<'_>, index: usize) {
         let (member, lane) = (&mut self.members[index], env.random_lane());
         let offset = member.handled.next(lane.origin, lane.partition);
-        let is_reading = member.assigned.get(&lane.partition).is_some_and(|assignment| !assignment.is_revoked);
+        let is_reading =
+            member.assigned.get(&lane.partition).is_some_and(|assignment| !assignment.is_revoked);
         if is_reading && offset < env.end.next(lane.origin, lane.partition) {
             self.handled.add(EventPosition { lane, offset });
             member.handled.set(lane.origin, lane.partition, offset.plus(1));
@@ -220,12 +223,16 @@ impl GroupSim {
                 let Some(index) = index(&member) else { return };
                 let Member { assigned, handled, .. } = &mut self.members[index];
                 let is_committed = |partition| {
-                    let next = |positions: &Cursor| lanes_of(partition).map(|lane| positions.next(lane.origin, partition));
+                    let next = |positions: &Cursor| {
+                        lanes_of(partition).map(|lane| positions.next(lane.origin, partition))
+                    };
                     next(handled) == next(&cursor)
                 };
                 let before = assigned.len();
                 assigned.retain(|partition, assignment| {
-                    !(assignment.is_revoked && owned.contains(&(*partition, assignment.epoch)) && is_committed(*partition))
+                    !(assignment.is_revoked
+                        && owned.contains(&(*partition, assignment.epoch))
+                        && is_committed(*partition))
                 });
                 env.coverage.add("group: a partition is handed over", (before - assigned.len()) as u64);
             }
@@ -242,7 +249,9 @@ impl GroupSim {
         if !self.departed.accept_heartbeat(&heartbeat, now.instant) {
             return;
         }
-        let Ok(outcome) = self.group.on_heartbeat(heartbeat, env.partitions, LogTime { now, last_hlc: &|_| Hlc::ZERO }) else {
+        let Ok(outcome) =
+            self.group.on_heartbeat(heartbeat, env.partitions, LogTime { now, last_hlc: &|_| Hlc::ZERO })
+        else {
             env.coverage.hit("group: a member is fenced");
             return self.network.send(env, Message::Fenced(member));
         };
@@ -254,10 +263,17 @@ impl GroupSim {
         self.log.queue_response(Message::Assignment { member, generation, assigned, cursor });
     }
 
-    fn on_commit(&mut self, env: &mut Environment<'_>, member: Arc<str>, mut partitions: OwnedPartitions, cursor: &Cursor) {
+    fn on_commit(
+        &mut self,
+        env: &mut Environment<'_>,
+        member: Arc<str>,
+        mut partitions: OwnedPartitions,
+        cursor: &Cursor,
+    ) {
         let (mut committer, mut claimed) = (member.clone(), partitions.clone());
         if mutant::is(Mutant::CommitNotFenced)
-            && let Some(owned) = partitions.first().and_then(|(first, _)| self.group.ownership.get(first.0 as usize))
+            && let Some(owned) =
+                partitions.first().and_then(|(first, _)| self.group.ownership.get(first.0 as usize))
         {
             (committer, claimed[0].1) = (owned.owner.clone().unwrap_or(committer), owned.epoch);
         }
@@ -284,7 +300,10 @@ impl GroupSim {
             Message::Assignment { member, generation, assigned, .. } => {
                 env.log(format_args!("{member} has in generation {generation}: {assigned:?}"));
                 for assignment in assigned {
-                    env.record_result(Invariant::OneHolder, self.holders.check_assignment(member, assignment.partition, assignment.epoch));
+                    env.record_result(
+                        Invariant::OneHolder,
+                        self.holders.check_assignment(member, assignment.partition, assignment.epoch),
+                    );
                 }
             }
             Message::Committed { member, cursor, .. } => {
@@ -308,7 +327,10 @@ impl GroupSim {
         env.log(format_args!("another node coordinates"));
         self.log.change_coordinator(env);
         (self.group, self.departed) = (self.stored_group(env), DepartedMembers::default());
-        env.record_result(Invariant::CommittedWasHandled, self.handled.check_stored_cursor(&self.group.cursor(|_| true)));
+        env.record_result(
+            Invariant::CommittedWasHandled,
+            self.handled.check_stored_cursor(&self.group.cursor(|_| true)),
+        );
         self.group.resume(env.partitions, env.clocks());
         self.log.append(vec![self.group.row(&self.id)]);
     }
@@ -319,7 +341,10 @@ impl GroupSim {
 
     pub fn run_final_checks(&self, env: &mut Environment<'_>) {
         env.record_result(Invariant::NoEventLost, self.handled.check_handled_before(&env.end, |_| false));
-        env.record_result(Invariant::CommittedWasHandled, self.handled.check_stored_cursor(&self.stored_group(env).cursor(|_| true)));
+        env.record_result(
+            Invariant::CommittedWasHandled,
+            self.handled.check_stored_cursor(&self.stored_group(env).cursor(|_| true)),
+        );
     }
 }
 

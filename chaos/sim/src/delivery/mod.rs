@@ -4,18 +4,18 @@
 //! The cores run on a model log that stores whole frames in order and may lose an uncommitted tail. The rest of the
 //! simulation verifies that a shard's log behaves this way. Times are in milliseconds.
 
+mod environment;
 mod log;
 mod members;
 mod network;
-mod environment;
 mod workers;
 
 use rand::RngExt as _;
 
-use self::members::GroupSim;
 use self::environment::Environment;
+use self::members::GroupSim;
 use self::workers::QueueSim;
-use crate::check::{Violation, Invariant};
+use crate::check::{Invariant, Violation};
 use crate::coverage::Coverage;
 use crate::trace::Trace;
 
@@ -44,7 +44,10 @@ pub fn run_history(seed: u64, trace: &mut Trace, coverage: &mut Coverage) -> Opt
         }
         if env.step > FAULT_STEPS + MAX_RECOVERY_STEPS {
             let (group, queue) = (members.is_finished(&env), workers.is_finished(&env));
-            env.record_result(Invariant::Liveness, Err(format!("the group is through: {group}; the queue: {queue}")));
+            env.record_result(
+                Invariant::Liveness,
+                Err(format!("the group is through: {group}; the queue: {queue}")),
+            );
         }
     }
     env.checkers.violation

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use meridian_batch::Sequence;
+use meridian_coordination::queue::dead_letters::DeadLetterBatch;
 use meridian_coordination::queue::jobs::EventPosition;
 use meridian_coordination::queue::lanes::LaneFilter;
-use meridian_coordination::queue::dead_letters::DeadLetterBatch;
-use meridian_coordination::queue::redrive::{RedriveEntry, RedriveBatch};
+use meridian_coordination::queue::redrive::{RedriveBatch, RedriveEntry};
 use meridian_coordination::queue::rows::QueueLoader;
-use meridian_coordination::queue::{Outcome, Queue, ReadAction, LeaseRequest, key_hash};
+use meridian_coordination::queue::{LeaseRequest, Outcome, Queue, ReadAction, key_hash};
 use meridian_coordination::queue_settings::Settings;
 use meridian_coordination::stored::GroupId;
 use meridian_types::mutant::{self, Mutant};
@@ -19,9 +19,9 @@ use meridian_types::{Cursor, Hlc, Lane, Offset, Partition, ProducerId, StreamId}
 use meridian_wire::v1;
 use rand::RngExt as _;
 
+use super::environment::{Environment, STREAM, group_id, lanes_of};
 use super::log::CoordinatorLog;
 use super::network::LossyNetwork;
-use super::environment::{STREAM, Environment, group_id, lanes_of};
 use crate::check::Invariant;
 use crate::check::handled::HandledEvents;
 use crate::check::holders::{Holders, Lease};
@@ -144,7 +144,8 @@ impl QueueSim {
             lanes: LaneFilter::default(),
         };
         for leased in self.queue.lease_events(&request, env.clocks()).0 {
-            let (position, number, expires_at) = (leased.position, leased.lease_id, env.time_of(leased.expires_at));
+            let (position, number, expires_at) =
+                (leased.position, leased.lease_id, env.time_of(leased.expires_at));
             let key = self.queue.settings.ordered_by_key.then(|| key_of(position.offset.0));
             let leased = Message::Leased(Lease { position, number, key, granted_at: env.now, expires_at });
             if mutant::is(Mutant::LeasedBeforeKept) {
@@ -166,9 +167,7 @@ impl QueueSim {
                 self.handled.add(lease.position);
                 Outcome::Done
             }
-            4 | 5 => {
-                Outcome::Retry { delay: None, reason: "it fails".to_owned(), untried: env.chance(3) }
-            }
+            4 | 5 => Outcome::Retry { delay: None, reason: "it fails".to_owned(), untried: env.chance(3) },
             6 => Outcome::Reject("poison".to_owned()),
             7 | 8 => {
                 self.active_leases.push(lease);
@@ -182,7 +181,9 @@ impl QueueSim {
     /// Publishes dead letters as the gateway does: a batch is logged before it is published, and is identical on every
     /// retry.
     fn publish_dead_letters(&mut self, env: &mut Environment<'_>) {
-        let Some((letters, pending_batch)) = self.queue.pending_dead_letters(3).filter(|_| env.now >= self.dead_letter_retry_at) else {
+        let Some((letters, pending_batch)) =
+            self.queue.pending_dead_letters(3).filter(|_| env.now >= self.dead_letter_retry_at)
+        else {
             return;
         };
         self.dead_letter_retry_at = env.now + DEAD_LETTER_RETRY_MS;
@@ -203,7 +204,9 @@ impl QueueSim {
 
     /// Returns the offset up to which dead letters have been redriven.
     fn redriven_offset(&self) -> Offset {
-        self.queue.redrive_cursor(DEAD_LETTER_STREAM).next(dead_letter_lane().origin, dead_letter_lane().partition)
+        self.queue
+            .redrive_cursor(DEAD_LETTER_STREAM)
+            .next(dead_letter_lane().origin, dead_letter_lane().partition)
     }
 
     fn redrive(&mut self, env: &mut Environment<'_>) {
@@ -212,7 +215,8 @@ impl QueueSim {
             let key = key_hash(Some(&key_bytes(position.offset.0)));
             (Offset(index + 1), Some(RedriveEntry { position: *position, key, is_lost: false }))
         };
-        let letters: Vec<_> = (0..).zip(&self.dead_letters).skip(from.0 as usize).take(5).map(letter).collect();
+        let letters: Vec<_> =
+            (0..).zip(&self.dead_letters).skip(from.0 as usize).take(5).map(letter).collect();
         if letters.is_empty() {
             return;
         }
@@ -277,7 +281,9 @@ impl QueueSim {
                 env.record_result(Invariant::SettledOnce, self.settled.check_lease(lease.position));
             }
             Message::Done(position, step) => return self.settled.record_done(position, step),
-            Message::Extended(position, number, until) => return self.holders.extend_lease(position, number, until),
+            Message::Extended(position, number, until) => {
+                return self.holders.extend_lease(position, number, until);
+            }
             Message::Publish(..) | Message::Settle(..) | Message::Published(..) => {}
         }
         self.network.send(env, response);
@@ -298,7 +304,9 @@ impl QueueSim {
         if let Some(jump_time) = env.last_forward_jump {
             self.holders.forget_leases_before(jump_time);
         }
-        let result = self.handled.check_handled_before(&self.queue.cursor(), |position| self.settled.was_dead_lettered(position));
+        let result = self
+            .handled
+            .check_handled_before(&self.queue.cursor(), |position| self.settled.was_dead_lettered(position));
         env.record_result(Invariant::NoEventLost, result);
     }
 

@@ -36,7 +36,9 @@ impl Transaction {
         // Response layout: throttle i32, error i16, producer.
         let response = request_until_ok(address, INIT_PRODUCER_ID, &[&id, &600_000_i32.to_be_bytes()], |_| 4);
         let producer: [u8; 10] = response[6..16].try_into().expect("ten bytes");
-        request_until_ok(address, ADD_PARTITIONS_TO_TXN, &[&id, &producer, &partition_0(topic)], |bytes| bytes - 2);
+        request_until_ok(address, ADD_PARTITIONS_TO_TXN, &[&id, &producer, &partition_0(topic)], |bytes| {
+            bytes - 2
+        });
         Self { address: address.to_owned(), producer }
     }
 

@@ -40,7 +40,11 @@ pub struct HandledLog(Arc<Mutex<Vec<HandledEvent>>>);
 impl HandledLog {
     fn record(&self, handler: &str, event: &ConsumedEvent, may_be_repeated: bool) {
         let value = String::from_utf8_lossy(event.value.as_deref().unwrap_or_default()).into_owned();
-        self.0.lock().expect("no member panics").push(HandledEvent { handler: handler.to_owned(), value, may_be_repeated });
+        self.0.lock().expect("no member panics").push(HandledEvent {
+            handler: handler.to_owned(),
+            value,
+            may_be_repeated,
+        });
     }
 
     /// Returns the events handled so far.
@@ -152,7 +156,8 @@ impl<'a> GroupClient<'a> {
             handled.record(&handler, &job, job.tries > 1);
             work(&job)
         };
-        let task = self.runtime.spawn(async move { worker.run(on_job).await.expect("the worker does not fail") });
+        let task =
+            self.runtime.spawn(async move { worker.run(on_job).await.expect("the worker does not fail") });
         Member { stopper, task }
     }
 

@@ -1,9 +1,9 @@
 //! Code shared by the tests.
 
 pub mod airports;
-pub mod peer_proxy;
 pub mod kafka;
 pub mod members;
+pub mod peer_proxy;
 
 /// Node settings that prevent elections. By default, a node that stalls for a second misses its own heartbeats and is elected again.
 pub fn tolerate_long_pauses(table: &mut toml::Table) {

@@ -28,7 +28,10 @@ impl PeerProxy {
             let mut advertised = String::new();
             cluster.edit_config(node, |config| {
                 let rows = config["cluster"]["nodes"].as_array().expect("the founders");
-                let own_row = rows.iter().find(|row| row["id"].as_integer() == Some(id)).expect("the node is a founder");
+                let own_row = rows
+                    .iter()
+                    .find(|row| row["id"].as_integer() == Some(id))
+                    .expect("the node is a founder");
                 advertised = own_row["peer"].as_str().expect("an address").replace("http://", "");
                 let listen = config["listen"].as_table_mut().expect("a section");
                 listen.insert("peer".to_owned(), backend.to_string().into());

@@ -6,9 +6,9 @@ use v1::ask_group_request::Ask;
 use v1::ask_group_response::Answer;
 
 use crate::admin::Admin;
+use meridian_groups::errors::invalid;
 use meridian_groups::export::export_group;
 use meridian_groups::group_service::{GroupApi, ResolvedGroup, unexpected_response};
-use meridian_groups::errors::invalid;
 
 /// Limits of one RestoreQueue request, which is applied under the queue's lock.
 const MAX_DONE_EVENTS: u64 = 1 << 20;
@@ -18,7 +18,11 @@ const MAX_JOBS: usize = 1000;
 pub struct BackupApi(pub Admin);
 
 impl BackupApi {
-    async fn resolve_group(&self, stream: Option<&v1::StreamRef>, group: &str) -> Result<ResolvedGroup, ApiError> {
+    async fn resolve_group(
+        &self,
+        stream: Option<&v1::StreamRef>,
+        group: &str,
+    ) -> Result<ResolvedGroup, ApiError> {
         self.0.check_ready()?;
         GroupApi(self.0.groups().clone()).resolve(stream, group).await
     }

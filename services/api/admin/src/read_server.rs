@@ -25,11 +25,11 @@ use meridian_reads::backlog::local_at_risk;
 use meridian_reads::digest_progress::DigestProgress;
 use meridian_reads::digests::parse_ranges;
 use meridian_reads::extents::extents_to_wire;
-use meridian_reads::state_rows::{rows_to_wire, query_from_wire};
 use meridian_reads::lane_index::local_lane_index;
 use meridian_reads::lane_read::{LaneBatch, fate_to_wire, read_with_permit};
-use meridian_reads::lane_watch::{NewEvents, LaneWatch};
+use meridian_reads::lane_watch::{LaneWatch, NewEvents};
 use meridian_reads::node_report::node_report;
+use meridian_reads::state_rows::{query_from_wire, rows_to_wire};
 use meridian_transport::byte_budget::{ByteBudget, BytePermit};
 use meridian_transport::call_limits::MAX_MESSAGE_BYTES;
 
@@ -86,15 +86,18 @@ impl ReadServer {
     ) -> Result<(Admin, NodeId), ApiError> {
         let not_ready = || ApiError::new(Reason::NotReady, "this node has not opened its shards yet");
         let admin = self.admin.get().cloned().ok_or_else(not_ready)?;
-        let call =
-            call.ok_or_else(|| peer_rejected("the request does not identify the sending and receiving nodes"))?;
-        let hello = call
-            .from
-            .as_ref()
-            .ok_or_else(|| peer_rejected("the request does not identify the sending node (no Hello message)"))?;
+        let call = call
+            .ok_or_else(|| peer_rejected("the request does not identify the sending and receiving nodes"))?;
+        let hello = call.from.as_ref().ok_or_else(|| {
+            peer_rejected("the request does not identify the sending node (no Hello message)")
+        })?;
         let node = verify(admin.region(), hello, extensions)?;
         if call.to_node != admin.local_node().node.0 {
-            return Err(peer_rejected(format!("this is node {}, not node {}", admin.local_node().node, call.to_node)));
+            return Err(peer_rejected(format!(
+                "this is node {}, not node {}",
+                admin.local_node().node,
+                call.to_node
+            )));
         }
         admin.check_readable()?;
         Ok((admin, node))
@@ -202,7 +205,8 @@ impl v1::read_service_server::ReadService for ReadServer {
         let (_, extensions, request) = request.into_parts();
         let (admin, _) = self.authenticate(request.call.as_ref(), &extensions)?;
         let shards = parse_shards(&request.shards)?;
-        let (extents, others) = admin.reads().local_confirmed_extents(StreamId(request.stream_id), &shards).await?;
+        let (extents, others) =
+            admin.reads().local_confirmed_extents(StreamId(request.stream_id), &shards).await?;
         let not_here = others.into_iter().map(v1::ShardRef::from).collect();
         Ok(Response::new(v1::ReadExtentsResponse { lanes: extents_to_wire(extents), not_here }))
     }
@@ -364,7 +368,8 @@ impl LaneWatchTask {
         let mut ticker = tokio::time::interval(POLL_INTERVAL);
         ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
-            let has_updates = !(self.served.is_empty() && self.not_served.is_empty() && self.appended.is_empty());
+            let has_updates =
+                !(self.served.is_empty() && self.not_served.is_empty() && self.appended.is_empty());
             tokio::select! {
                 () = &mut draining => return Err(self.admin.not_ready()),
                 () = responses.closed() => return Ok(()),

@@ -25,7 +25,8 @@ impl UnreachableAddresses {
     /// Returns the addresses at which `node` is unreachable.
     pub fn failed_address(&self, node: NodeId, now: Instant) -> Vec<UnreachedAddress> {
         let results = self.0.lock();
-        let results = results.get(&node).filter(|result| now.saturating_duration_since(result.probed_at) < RESULT_TTL);
+        let results =
+            results.get(&node).filter(|result| now.saturating_duration_since(result.probed_at) < RESULT_TTL);
         results.map(|result| result.unreachable.clone()).unwrap_or_default()
     }
 
@@ -42,7 +43,8 @@ impl UnreachableAddresses {
         let is_absent = |list: &[UnreachedAddress], address: &UnreachedAddress| {
             !list.iter().any(|other| (other.listener, &other.address) == (address.listener, &address.address))
         };
-        let newly_unreachable = unreachable.iter().filter(|address| is_absent(&previous, address)).cloned().collect();
+        let newly_unreachable =
+            unreachable.iter().filter(|address| is_absent(&previous, address)).cloned().collect();
         let recovered = previous.into_iter().filter(|address| is_absent(&unreachable, address)).collect();
         if !unreachable.is_empty() {
             results.insert(node, ProbeResult { unreachable, probed_at: now });

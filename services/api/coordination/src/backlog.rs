@@ -75,7 +75,8 @@ impl RowBacklog {
 
     /// Removes all pending frames and returns their rows, oldest frame first.
     pub fn take(&mut self) -> Vec<Vec<StateRow>> {
-        let rows = |frame: Frame| frame.rows.into_iter().map(|(key, value)| StateRow { key, value }).collect();
+        let rows =
+            |frame: Frame| frame.rows.into_iter().map(|(key, value)| StateRow { key, value }).collect();
         self.frames.drain(..).map(rows).collect()
     }
 }

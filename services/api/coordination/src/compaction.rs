@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use meridian_storage::StateRow;
 use meridian_types::StreamId;
 
-use super::stored::{KIND_GROUP, GroupId, decode_group};
+use super::stored::{GroupId, KIND_GROUP, decode_group};
 
 /// Minimum number of obsolete rows for a compaction, which rewrites all retained rows.
 const MIN_OBSOLETE_ROWS: usize = 1000;
@@ -97,7 +97,8 @@ mod tests {
     #[test]
     fn retains_live_groups_and_needed_tombstones() {
         let [live, orphaned, tombstoned, purged] =
-            [("a", StreamId(1)), ("b", DELETED_STREAM), ("c", StreamId(1)), ("d", StreamId(1))].map(|(n, s)| id(n, s));
+            [("a", StreamId(1)), ("b", DELETED_STREAM), ("c", StreamId(1)), ("d", StreamId(1))]
+                .map(|(n, s)| id(n, s));
         let unknown_kind = StateRow { key: vec![200, 1].into(), value: vec![1].into() };
         let mut retained = [group_rows(&live), vec![tombstone(&tombstoned, 1, true), unknown_kind]].concat();
         let positions = |id: &GroupId| group_rows(id).remove(1);

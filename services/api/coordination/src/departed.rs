@@ -62,14 +62,19 @@ mod tests {
         assert!(!departed.accept_heartbeat(&heartbeat("a", false), now + SESSION_TIMEOUT / 2));
         assert!(departed.accept_heartbeat(&heartbeat("a", true), now), "it may say twice that it leaves");
         assert!(departed.accept_heartbeat(&heartbeat("b", false), now), "others stay");
-        assert!(departed.accept_heartbeat(&heartbeat("a", false), now + SESSION_TIMEOUT), "nothing is under way for so long");
+        assert!(
+            departed.accept_heartbeat(&heartbeat("a", false), now + SESSION_TIMEOUT),
+            "nothing is under way for so long"
+        );
     }
 
     #[test]
     fn evicts_oldest_members_at_capacity() {
         let (mut departed, start) = (DepartedMembers::default(), Instant::now());
         let at = |index: usize| start + Duration::from_millis(index as u64);
-        (0..2 * MAX_MEMBERS).for_each(|index| assert!(departed.accept_heartbeat(&heartbeat(&index.to_string(), true), at(index))));
+        (0..2 * MAX_MEMBERS).for_each(|index| {
+            assert!(departed.accept_heartbeat(&heartbeat(&index.to_string(), true), at(index)))
+        });
         assert_eq!(departed.0.len(), MAX_MEMBERS);
         assert!(!departed.accept_heartbeat(&heartbeat(&MAX_MEMBERS.to_string(), false), at(2 * MAX_MEMBERS)));
         departed.accept_heartbeat(&heartbeat("last", true), at(2 * MAX_MEMBERS) + SESSION_TIMEOUT);

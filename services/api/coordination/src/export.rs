@@ -79,7 +79,8 @@ mod tests {
     fn export_matches_restored_state() {
         let id = GroupId { tenant: TenantId(1), name: "mails".into(), stream: StreamId(9) };
         let lane = Lane { stream: id.stream, partition: Partition(3), origin: Origin::first(RegionId(2)) };
-        let mut queue = Queue::new(Settings::from_message(&v1::QueueSettings::default()), 1, Cursor::start(id.stream));
+        let mut queue =
+            Queue::new(Settings::from_message(&v1::QueueSettings::default()), 1, Cursor::start(id.stream));
         let now = Now { instant: Instant::now(), time: Timestamp(50) };
         let job = |offset, state: State| {
             let job =

@@ -244,7 +244,8 @@ impl Group {
         last_heartbeat: Instant,
     ) {
         let changed_generation = self.generation;
-        self.members.insert(id, Member { instance, host, session_timeout, last_heartbeat, changed_generation });
+        self.members
+            .insert(id, Member { instance, host, session_timeout, last_heartbeat, changed_generation });
     }
 
     /// Records the stream's partition increases. Call it before passing a higher partition count to other methods.
@@ -258,12 +259,21 @@ impl Group {
     }
 
     /// Applies a member's heartbeat and rebalances if necessary.
-    pub fn on_heartbeat(&mut self, heartbeat: Heartbeat, partitions: u32, log_time: LogTime<'_>) -> Result<HeartbeatOutcome, Fenced> {
+    pub fn on_heartbeat(
+        &mut self,
+        heartbeat: Heartbeat,
+        partitions: u32,
+        log_time: LogTime<'_>,
+    ) -> Result<HeartbeatOutcome, Fenced> {
         let (old_generation, now) = (self.generation, log_time.now);
-        let Heartbeat { member, instance, host, session_timeout, partitions_held, generation, is_leaving } = heartbeat;
+        let Heartbeat { member, instance, host, session_timeout, partitions_held, generation, is_leaving } =
+            heartbeat;
         if is_leaving {
             self.remove(&member, None);
-            return Ok(HeartbeatOutcome { changed: self.rebalance(partitions, now, old_generation), joined: false });
+            return Ok(HeartbeatOutcome {
+                changed: self.rebalance(partitions, now, old_generation),
+                joined: false,
+            });
         }
         let joined = !self.members.contains_key(&member);
         if joined {
@@ -278,8 +288,10 @@ impl Group {
             }
             self.generation = old_generation + 1;
         }
-        let changed_generation = self.members.get(&member).map_or(self.generation, |entry| entry.changed_generation);
-        let entry = Member { instance, host, session_timeout, last_heartbeat: now.instant, changed_generation };
+        let changed_generation =
+            self.members.get(&member).map_or(self.generation, |entry| entry.changed_generation);
+        let entry =
+            Member { instance, host, session_timeout, last_heartbeat: now.instant, changed_generation };
         let previous = self.members.insert(member.clone(), entry);
         if previous.is_none_or(|old_generation| old_generation.session_timeout != session_timeout) {
             self.generation = old_generation + 1;
@@ -288,7 +300,8 @@ impl Group {
         // those.
         let is_up_to_date = (changed_generation..=old_generation).contains(&generation);
         for (partition, ownership) in (0..).map(Partition).zip(&mut self.ownership) {
-            let is_revoked = ownership.owner.as_ref() == Some(&member) && ownership.target.as_ref() != Some(&member);
+            let is_revoked =
+                ownership.owner.as_ref() == Some(&member) && ownership.target.as_ref() != Some(&member);
             if is_up_to_date && is_revoked && !partitions_held.contains(&partition) {
                 ownership.owner = None;
             }
@@ -306,8 +319,9 @@ impl Group {
     /// group must be persisted.
     pub fn tick(&mut self, partitions: u32, log_time: LogTime<'_>) -> bool {
         let (old_generation, now) = (self.generation, log_time.now);
-        let is_expired =
-            |member: &Member| now.instant.saturating_duration_since(member.last_heartbeat) >= member.session_timeout;
+        let is_expired = |member: &Member| {
+            now.instant.saturating_duration_since(member.last_heartbeat) >= member.session_timeout
+        };
         let expired: Vec<Arc<str>> =
             self.members.iter().filter(|(_, member)| is_expired(member)).map(|(id, _)| id.clone()).collect();
         for member in expired {
@@ -346,7 +360,9 @@ impl Group {
         let is_denied = votes.values().any(|vote| *vote == RegionVote::Denies);
         let rival_regions = votes.iter().filter(|(_, vote)| is_denied || **vote == RegionVote::Unreachable);
         let rival_regions: BTreeSet<RegionId> = rival_regions.map(|(region, _)| *region).collect();
-        let has_stopped = self.taken_from.is_some_and(|previous_region| votes.get(&previous_region) == Some(&RegionVote::Agrees));
+        let has_stopped = self
+            .taken_from
+            .is_some_and(|previous_region| votes.get(&previous_region) == Some(&RegionVote::Agrees));
         if rival_regions == self.rival_regions && !has_stopped {
             return false;
         }
@@ -389,7 +405,9 @@ impl Group {
         let (mut lost, mut accepted) = (Vec::new(), BTreeSet::new());
         for &(partition, epoch) in commit.owned_epochs {
             let ownership = self.ownership.get(partition.0 as usize);
-            let is_owner = ownership.is_some_and(|ownership| ownership.epoch == epoch && ownership.owner.as_deref() == Some(member));
+            let is_owner = ownership.is_some_and(|ownership| {
+                ownership.epoch == epoch && ownership.owner.as_deref() == Some(member)
+            });
             if is_owner || is_standalone && partition.0 < partitions {
                 accepted.insert(partition);
             } else {
@@ -454,14 +472,18 @@ impl Group {
             if others.len() > 1 { (Hlc(u64::MAX), None) } else { (Hlc::ZERO, others.first().copied()) };
         let ownership = (0..).map(Partition).zip(&self.ownership);
         let assigned = ownership.filter(|(_, ownership)| ownership.owner.as_deref() == Some(member));
-        assigned.map(|(partition, ownership)| AssignedPartition {
-            partition,
-            epoch: ownership.epoch,
-            is_revoked: ownership.target.as_deref() != Some(member),
-            redelivered_before: ownership.redelivered_before.max(ownership.contested_before).max(min_bound),
-            redelivered_region,
-        })
-        .collect()
+        assigned
+            .map(|(partition, ownership)| AssignedPartition {
+                partition,
+                epoch: ownership.epoch,
+                is_revoked: ownership.target.as_deref() != Some(member),
+                redelivered_before: ownership
+                    .redelivered_before
+                    .max(ownership.contested_before)
+                    .max(min_bound),
+                redelivered_region,
+            })
+            .collect()
     }
 
     /// Whether a member's assignment is unchanged since `generation`. A future generation comes from a log whose tail
@@ -477,7 +499,8 @@ impl Group {
         for (lane, next) in self.start.lanes().filter(|(lane, _)| is_selected(lane.partition)) {
             cursor.set(lane.origin, lane.partition, next);
         }
-        for (&partition, positions) in self.positions.iter().filter(|(partition, _)| is_selected(**partition)) {
+        for (&partition, positions) in self.positions.iter().filter(|(partition, _)| is_selected(**partition))
+        {
             positions.next.iter().for_each(|(origin, next)| cursor.set(*origin, partition, *next));
         }
         cursor
@@ -531,9 +554,13 @@ impl Group {
         if is_unchanged && !self.ownership.iter().any(is_free) {
             return false;
         }
-        let count = self.colocation.units().map_or(usize::MAX, |units| units as usize).min(self.ownership.len());
-        let units: Vec<UnitState> = (0..count).map(|first| UnitState::compute(&self.ownership, first, count, now)).collect();
-        let can_move = |(ownership, unit): (&Ownership, &UnitState)| ownership.owner.is_none() && *unit != UnitState::Draining;
+        let count =
+            self.colocation.units().map_or(usize::MAX, |units| units as usize).min(self.ownership.len());
+        let units: Vec<UnitState> =
+            (0..count).map(|first| UnitState::compute(&self.ownership, first, count, now)).collect();
+        let can_move = |(ownership, unit): (&Ownership, &UnitState)| {
+            ownership.owner.is_none() && *unit != UnitState::Draining
+        };
         if is_unchanged && !self.ownership.iter().zip(units.iter().cycle()).any(can_move) {
             return false;
         }
@@ -544,10 +571,12 @@ impl Group {
         }
         let ids: Vec<Arc<str>> = self.members.keys().cloned().collect();
         let index_of = |id: &Arc<str>| ids.binary_search(id).ok();
-        let current_owners: Vec<Option<usize>> = units.iter().map(|unit| unit.owner().and_then(index_of)).collect();
+        let current_owners: Vec<Option<usize>> =
+            units.iter().map(|unit| unit.owner().and_then(index_of)).collect();
         let plan = assign(&current_owners, ids.len()).into_iter().zip(&units).cycle();
         for (ownership, (target, unit)) in self.ownership.iter_mut().zip(plan) {
-            let target_member = target.filter(|_| *unit != UnitState::Draining).and_then(|index| ids.get(index)).cloned();
+            let target_member =
+                target.filter(|_| *unit != UnitState::Draining).and_then(|index| ids.get(index)).cloned();
             let previous = (ownership.owner.clone(), ownership.revoked_at.is_some());
             if ownership.owner.is_none()
                 && target_member.is_some()
@@ -587,7 +616,9 @@ impl UnitState {
     /// Returns the state of the partitions that are congruent to `first` modulo `units`.
     fn compute(ownership: &[Ownership], first: usize, units: usize, now: Now) -> Self {
         let mut partitions = ownership.iter().skip(first).step_by(units);
-        let Some(owner) = partitions.clone().find_map(|ownership| ownership.owner.as_ref()) else { return Self::Free };
+        let Some(owner) = partitions.clone().find_map(|ownership| ownership.owner.as_ref()) else {
+            return Self::Free;
+        };
         let is_recent = |at: Instant| now.instant.saturating_duration_since(at) < REVOKE_TIMEOUT;
         let is_read = |ownership: &Ownership| {
             ownership.owner.as_ref() == Some(owner)

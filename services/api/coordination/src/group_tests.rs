@@ -36,7 +36,12 @@ impl Fixture {
             instance: String::new(),
             host: String::new(),
             session_timeout: SESSION_TIMEOUT,
-            partitions_held: self.group.assignment(member).iter().map(|assigned| assigned.partition).collect(),
+            partitions_held: self
+                .group
+                .assignment(member)
+                .iter()
+                .map(|assigned| assigned.partition)
+                .collect(),
             generation: if self.group.members.contains_key(member) { self.group.generation } else { 0 },
             is_leaving: false,
         }
@@ -50,7 +55,12 @@ impl Fixture {
 
     /// Sends a heartbeat that releases all revoked partitions, and returns the member's partitions.
     fn poll(&mut self, member: &str) -> Vec<u32> {
-        let retained = self.group.assignment(member).into_iter().filter(|assigned| !assigned.is_revoked).map(|assigned| assigned.partition);
+        let retained = self
+            .group
+            .assignment(member)
+            .into_iter()
+            .filter(|assigned| !assigned.is_revoked)
+            .map(|assigned| assigned.partition);
         let partitions_held = retained.collect();
         self.send(Heartbeat { partitions_held, ..self.heartbeat(member) }).unwrap()
     }
@@ -116,14 +126,21 @@ impl Fixture {
         self.commit_with(member, partition_epoch, next, false, "")
     }
 
-    fn commit_with(&mut self, member: &str, partition_epoch: (u32, u64), next: u64, allow_rewind: bool, note: &str) -> bool {
+    fn commit_with(
+        &mut self,
+        member: &str,
+        partition_epoch: (u32, u64),
+        next: u64,
+        allow_rewind: bool,
+        note: &str,
+    ) -> bool {
         let (partition, epoch) = (Partition(partition_epoch.0), partition_epoch.1);
         let origin = Origin::first(RegionId(1));
         let mut cursor = Cursor::start(STREAM);
         cursor.set(origin, partition, Offset(next));
         let notes = [(Lane { stream: STREAM, partition, origin }, note.to_owned())].into();
         let commit =
-            Commit { owned_epochs: &[(partition, epoch)], cursor: &cursor, notes: &notes,  allow_rewind };
+            Commit { owned_epochs: &[(partition, epoch)], cursor: &cursor, notes: &notes, allow_rewind };
         self.group.commit(member, commit, self.partitions, Timestamp(5)).0.is_empty()
     }
 
@@ -163,7 +180,10 @@ fn drains_split_unit_before_reassigning_it() {
     fixture.add_partitions(6, &[4]);
     assert_eq!(fixture.poll("a"), [0; 0], "b may still have earlier events of their keys");
     fixture.fail_over(&[4]);
-    assert!(fixture.partitions_of("a").is_empty() && fixture.group.assignment("b").iter().all(|assigned| assigned.is_revoked));
+    assert!(
+        fixture.partitions_of("a").is_empty()
+            && fixture.group.assignment("b").iter().all(|assigned| assigned.is_revoked)
+    );
     assert_eq!(fixture.settle(["a", "b", "c"]), [vec![0, 2, 4], vec![1, 3, 5], vec![]]);
     fixture.complete_increase();
     assert_eq!(fixture.settle(["a", "b", "c"]).map(|assigned| assigned.len()), [2, 2, 2]);
@@ -293,8 +313,13 @@ fn reassigns_partition_only_after_release() {
     let mut fixture = Fixture::new(4);
     assert_eq!(fixture.poll("a"), [0, 1, 2, 3]);
     assert_eq!(fixture.send(fixture.heartbeat("b")).unwrap(), [0; 0], "all are held still");
-    let revoked: Vec<u32> =
-        fixture.group.assignment("a").iter().filter(|assigned| assigned.is_revoked).map(|assigned| assigned.partition.0).collect();
+    let revoked: Vec<u32> = fixture
+        .group
+        .assignment("a")
+        .iter()
+        .filter(|assigned| assigned.is_revoked)
+        .map(|assigned| assigned.partition.0)
+        .collect();
     assert_eq!(revoked.len(), 2);
     assert!(fixture.commit("a", revoked[0], 9), "what it finishes counts");
     assert_eq!(fixture.send(fixture.heartbeat("a")).unwrap().len(), 4, "it holds them still");
@@ -376,7 +401,12 @@ fn session_timeout_reassigns_partitions_and_marks_redelivery() {
     fixture.poll("b");
     fixture.advance(SESSION_TIMEOUT / 2);
     assert_eq!((fixture.partitions_of("a").len(), fixture.partitions_of("b").len()), (0, 2));
-    let from_a = fixture.group.assignment("b").iter().filter(|assigned| assigned.redelivered_before > Hlc::ZERO).count();
+    let from_a = fixture
+        .group
+        .assignment("b")
+        .iter()
+        .filter(|assigned| assigned.redelivered_before > Hlc::ZERO)
+        .count();
     assert_eq!(from_a, 1);
     assert!(!fixture.group.is_assignment_current("a", fixture.group.generation));
 }
@@ -442,10 +472,18 @@ fn rejoin_with_instance_id_fences_old_process() {
     let as_pod = |heartbeat: Heartbeat| Heartbeat { instance: "pod-1".into(), ..heartbeat };
     fixture.send(as_pod(fixture.heartbeat("old"))).unwrap();
     fixture.poll("other");
-    fixture.send(as_pod(Heartbeat { partitions_held: [Partition(0), Partition(1)].into(), ..fixture.heartbeat("old") })).unwrap();
+    fixture
+        .send(as_pod(Heartbeat {
+            partitions_held: [Partition(0), Partition(1)].into(),
+            ..fixture.heartbeat("old")
+        }))
+        .unwrap();
     let (old, others) = (fixture.group.assignment("old"), fixture.partitions_of("other"));
     fixture.send(as_pod(fixture.heartbeat("new"))).unwrap();
-    assert_eq!(fixture.partitions_of("new"), old.iter().map(|assigned| assigned.partition.0).collect::<Vec<_>>());
+    assert_eq!(
+        fixture.partitions_of("new"),
+        old.iter().map(|assigned| assigned.partition.0).collect::<Vec<_>>()
+    );
     assert_eq!(fixture.partitions_of("other"), others, "nobody else loses anything");
     assert!(!fixture.commit_as("old", (old[0].partition.0, old[0].epoch), 5));
     let fenced = fixture.send(as_pod(Heartbeat { generation: 1, ..fixture.heartbeat("old") }));

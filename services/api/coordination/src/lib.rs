@@ -7,8 +7,8 @@
 
 mod assignment;
 pub mod backlog;
-pub mod compaction;
 pub mod colocation;
+pub mod compaction;
 pub mod departed;
 pub mod export;
 pub mod group;

@@ -165,10 +165,18 @@ mod tests {
         };
         assert!(resolve_with(|settings| settings.lease_ms = 999).unwrap_err().contains("lease_ms"));
         assert!(resolve_with(|settings| settings.max_tries = 1_001).unwrap_err().contains("max_tries"));
-        assert!(resolve_with(|settings| settings.retry_after_ms = 900_001).unwrap_err().contains("retry_after_ms"));
+        assert!(
+            resolve_with(|settings| settings.retry_after_ms = 900_001)
+                .unwrap_err()
+                .contains("retry_after_ms")
+        );
         assert!(resolve_with(|settings| settings.delay_ms = 900_001).unwrap_err().contains("delay_ms"));
         assert!(resolve_with(|settings| settings.dead_letters = "a/b".into()).is_err());
-        assert!(resolve_with(|settings| settings.dead_letters = "orders".into()).unwrap_err().contains("own stream"));
+        assert!(
+            resolve_with(|settings| settings.dead_letters = "orders".into())
+                .unwrap_err()
+                .contains("own stream")
+        );
         let long = "q".repeat(240);
         let error = resolve(v1::QueueSettings::default(), &StreamName::new("orders").unwrap(), &long);
         assert!(error.unwrap_err().contains("specify a stream in dead_letters"));

@@ -187,7 +187,8 @@ impl Group {
             );
         }
         let owner = |owner: &v1::StoredOwner| {
-            let stored_member = (owner.member as usize).checked_sub(1).and_then(|index| stored.members.get(index));
+            let stored_member =
+                (owner.member as usize).checked_sub(1).and_then(|index| stored.members.get(index));
             Ownership::restored(
                 owner.epoch,
                 stored_member.map(|member| member.member.as_str().into()),
@@ -197,10 +198,12 @@ impl Group {
         group.ownership = stored.owners.iter().map(owner).collect();
         for row in positions {
             let partition = row.key.last_chunk::<4>().map(|last| Partition(u32::from_be_bytes(*last)));
-            let decoded =
-                v1::StoredPositions::decode(&row.value[..]).ok().filter(|decoded| decoded.term == stored.term);
+            let decoded = v1::StoredPositions::decode(&row.value[..])
+                .ok()
+                .filter(|decoded| decoded.term == stored.term);
             let (Some(partition), Some(decoded)) = (partition, decoded) else { continue };
-            let mut positions = Positions { committed_at: Timestamp(decoded.committed_ms), ..Positions::default() };
+            let mut positions =
+                Positions { committed_at: Timestamp(decoded.committed_ms), ..Positions::default() };
             for v1::StoredPosition { origin, next, note } in decoded.lanes {
                 let Ok(origin) = meridian_wire::parse_origin(origin.as_ref()) else { continue };
                 positions.next.insert(origin, Offset(next));
@@ -229,7 +232,7 @@ pub fn committed_ms(row: &StateRow) -> Option<u64> {
 mod tests {
     use std::collections::BTreeSet;
 
-    use super::super::group::{Commit, CommittedPosition, LogTime, Now, Heartbeat};
+    use super::super::group::{Commit, CommittedPosition, Heartbeat, LogTime, Now};
     use super::*;
 
     #[test]
@@ -265,13 +268,18 @@ mod tests {
             (0..3).filter_map(|index| group.positions_row(&id, Partition(index))).collect();
         assert_eq!(positions.len(), 1);
         let restored = Group::from_rows(&stored, &positions, now.instant).unwrap();
-        let committed = CommittedPosition { lane, next: Offset(77), committed_at: Timestamp(60), note: "here" };
+        let committed =
+            CommittedPosition { lane, next: Offset(77), committed_at: Timestamp(60), note: "here" };
         assert_eq!(restored.committed_lanes().collect::<Vec<_>>(), [committed]);
         assert_eq!((restored.note_bytes, group.note_bytes), (4, 4));
         assert_eq!((restored.cursor(|_| true), restored.last_commit_time()), (cursor, Timestamp(60)));
         let assigned = |group: &Group| {
             ["a", "b"].map(|member| {
-                group.assignment(member).iter().map(|assigned| (assigned.partition, assigned.epoch)).collect::<Vec<_>>()
+                group
+                    .assignment(member)
+                    .iter()
+                    .map(|assigned| (assigned.partition, assigned.epoch))
+                    .collect::<Vec<_>>()
             })
         };
         assert_eq!(assigned(&restored), assigned(&group));

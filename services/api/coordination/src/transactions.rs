@@ -86,8 +86,11 @@ pub struct Transactions {
 impl Transactions {
     /// Loads a stored row. An open transaction gets its full timeout again, because clocks may differ.
     pub fn restore(&mut self, row: &StateRow, now: Now) {
-        let tenant =
-            row.key.get(KEY_PREFIX.len()..).and_then(|rest| rest.first_chunk()).map(|id| u32::from_be_bytes(*id));
+        let tenant = row
+            .key
+            .get(KEY_PREFIX.len()..)
+            .and_then(|rest| rest.first_chunk())
+            .map(|id| u32::from_be_bytes(*id));
         let stored =
             StoredTransaction::decode(&row.value[..]).ok().filter(|stored| stored.producer.is_some());
         if let (Some(tenant), Some(stored)) = (tenant, stored) {
@@ -113,13 +116,20 @@ impl Transactions {
     }
 
     /// Handles a request. The response may be sent only after [the rows](Self::take_rows) are in the log.
-    pub fn handle_request(&mut self, tenant: TenantId, request: &TransactionRequest, now: Now) -> TransactionResponse {
+    pub fn handle_request(
+        &mut self,
+        tenant: TenantId,
+        request: &TransactionRequest,
+        now: Now,
+    ) -> TransactionResponse {
         let (key, mut response) = ((tenant, request.id.clone()), TransactionResponse::default());
         let result = match &request.ask {
             Some(Ask::Init(init)) => {
                 self.init(key, request, init, now).map(|producer| response.producer = Some(producer))
             }
-            Some(Ask::Add(add)) => self.get_for_producer(&key, request).and_then(|stored| self.add(key, stored, add, now)),
+            Some(Ask::Add(add)) => {
+                self.get_for_producer(&key, request).and_then(|stored| self.add(key, stored, add, now))
+            }
             Some(Ask::Commit(commit)) => {
                 self.get_for_producer(&key, request).and_then(|stored| self.end(key, stored, *commit, now))
             }
@@ -181,8 +191,9 @@ impl Transactions {
             self.evict_if_full(key.0, &request.principal);
         }
         // An administrator who terminates another principal's transaction releases the id, and does not lock its producer out.
-        let releases =
-            existing.as_ref().is_some_and(|existing| !existing.owner.is_empty() && existing.owner != request.principal);
+        let releases = existing
+            .as_ref()
+            .is_some_and(|existing| !existing.owner.is_empty() && existing.owner != request.principal);
         let stored = StoredTransaction {
             id: key.1.clone(),
             owner: if releases { String::new() } else { request.principal.clone() },
@@ -197,17 +208,29 @@ impl Transactions {
     }
 
     /// Returns the state of a transactional id, if the requesting producer is its current one.
-    fn get_for_producer(&self, key: &TransactionKey, request: &TransactionRequest) -> Result<StoredTransaction, Refusal> {
+    fn get_for_producer(
+        &self,
+        key: &TransactionKey,
+        request: &TransactionRequest,
+    ) -> Result<StoredTransaction, Refusal> {
         let id = |producer: Option<TransactionProducer>| producer.map(|producer| producer.id);
         match self.by_id.get(key).filter(|existing| id(existing.producer) == id(request.producer)) {
             None => Err(Refusal::UnknownProducer),
             Some(existing) if !is_authorized(request, existing) => Err(Refusal::NotOwner),
-            Some(existing) if existing.producer != request.producer || existing.fences => Err(Refusal::Fenced),
+            Some(existing) if existing.producer != request.producer || existing.fences => {
+                Err(Refusal::Fenced)
+            }
             Some(existing) => Ok(existing.clone()),
         }
     }
 
-    fn add(&mut self, key: TransactionKey, mut stored: StoredTransaction, add: &Add, now: Now) -> Result<(), Refusal> {
+    fn add(
+        &mut self,
+        key: TransactionKey,
+        mut stored: StoredTransaction,
+        add: &Add,
+        now: Now,
+    ) -> Result<(), Refusal> {
         match stored.state() {
             State::Committing | State::Aborting => return Err(Refusal::Ending),
             // Positions follow the request that adds their group. These arrived late, and must not start a new
@@ -228,7 +251,10 @@ impl Transactions {
             total_bytes += *bytes;
             tenant_bytes += if *tenant == key.0 { *bytes } else { 0 };
         }
-        if stored.encoded_len() > MAX_ROW_BYTES || total_bytes > MAX_OPEN_BYTES || tenant_bytes > MAX_TENANT_OPEN_BYTES {
+        if stored.encoded_len() > MAX_ROW_BYTES
+            || total_bytes > MAX_OPEN_BYTES
+            || tenant_bytes > MAX_TENANT_OPEN_BYTES
+        {
             return Err(Refusal::TooMuch);
         }
         self.update(key, stored, now);
@@ -276,7 +302,13 @@ impl Transactions {
 
     /// Aborts a batch that arrived after its transaction's marker, and would block the lane's readers forever. Two
     /// reports are required, because the first may date from just before the marker.
-    fn on_lingering_batch(&mut self, tenant: TenantId, producer: TransactionProducer, lingering: &Lingering, now: Now) {
+    fn on_lingering_batch(
+        &mut self,
+        tenant: TenantId,
+        producer: TransactionProducer,
+        lingering: &Lingering,
+        now: Now,
+    ) {
         let Some(lane) = lingering.lane else { return };
         let has_producer =
             |stored: &&StoredTransaction| stored.producer.is_some_and(|existing| existing.id == producer.id);
@@ -296,7 +328,11 @@ impl Transactions {
             return;
         }
         let Some(mut stored) = existing else {
-            self.fenced.push(FencedProducer { key: (tenant, String::new()), producer, cause: FenceCause::Lingering });
+            self.fenced.push(FencedProducer {
+                key: (tenant, String::new()),
+                producer,
+                cause: FenceCause::Lingering,
+            });
             let (producer, state) = (Some(producer), State::Aborting.into());
             self.orphans.push(StoredTransaction {
                 producer,
@@ -357,8 +393,11 @@ impl Transactions {
 
     /// Aborts timed-out transactions and deletes expired ids.
     pub fn tick(&mut self, now: Now) {
-        let timed_out =
-            self.open.iter().filter(|(_, (deadline, _))| *deadline <= now.instant).map(|(key, _)| key.clone());
+        let timed_out = self
+            .open
+            .iter()
+            .filter(|(_, (deadline, _))| *deadline <= now.instant)
+            .map(|(key, _)| key.clone());
         for key in timed_out.collect::<Vec<TransactionKey>>() {
             if let Some(stored) = self.by_id.get(&key).cloned() {
                 let previous_producer = stored.producer;
@@ -366,7 +405,8 @@ impl Transactions {
             }
         }
         let expired = self.idle.iter().flat_map(|(tenant, ids)| {
-            let old = ids.iter().take_while(|(last_used, _)| last_used.saturating_add(ID_EXPIRY_MS) <= now.time.0);
+            let old =
+                ids.iter().take_while(|(last_used, _)| last_used.saturating_add(ID_EXPIRY_MS) <= now.time.0);
             old.map(|(_, id)| (*tenant, id.clone()))
         });
         expired.collect::<Vec<TransactionKey>>().into_iter().for_each(|key| self.delete(&key));

@@ -113,7 +113,9 @@ fn next_coordinator_completes_decided_transaction() {
     let mut coordinator = TestCoordinator::new();
     let producer = coordinator.init(None).unwrap();
     assert_eq!(coordinator.request(producer, Ask::Commit(true)), Refusal::WrongState, "none has begun");
-    for operation in [add_lane(1), add_lane(0), add_lane(1), add_position(0, 5), add_position(2, 1), add_position(0, 7)] {
+    for operation in
+        [add_lane(1), add_lane(0), add_lane(1), add_position(0, 5), add_position(2, 1), add_position(0, 7)]
+    {
         assert_eq!(coordinator.request(producer, operation), OK);
     }
     coordinator.fail_over();
@@ -136,7 +138,10 @@ fn next_coordinator_completes_decided_transaction() {
         "it did not hear the answer"
     );
     assert_eq!(coordinator.request(producer, add_position(0, 9)), Refusal::WrongState, "these are late");
-    assert_eq!([coordinator.request(producer, add_lane(3)), coordinator.request(producer, Ask::Commit(false))], [OK; 2]);
+    assert_eq!(
+        [coordinator.request(producer, add_lane(3)), coordinator.request(producer, Ask::Commit(false))],
+        [OK; 2]
+    );
     let ended = coordinator.finish();
     assert_eq!(
         (ended.state(), ended.number, ended.fences, ended.lanes),
@@ -150,14 +155,23 @@ fn new_producer_fences_old_one_and_aborts_its_transaction() {
     let old = coordinator.init(None).unwrap();
     coordinator.request(old, add_lane(0));
     assert_eq!(coordinator.init(None), Err(Refusal::Ending));
-    assert_eq!(coordinator.table.take_fenced(), [FencedProducer { key: key(), producer: old, cause: FenceCause::Replaced }]);
+    assert_eq!(
+        coordinator.table.take_fenced(),
+        [FencedProducer { key: key(), producer: old, cause: FenceCause::Replaced }]
+    );
     assert_eq!(coordinator.request(old, Ask::Commit(true)), Refusal::Fenced);
     let ended = coordinator.finish();
     assert_eq!((ended.state(), ended.fences, ended.producer.unwrap().epoch), (State::Aborting, true, 1));
     let new = coordinator.init(None).unwrap();
     assert_eq!((new.id, new.epoch), (old.id, 2), "the marker was the first batch of epoch 1");
-    assert_eq!((coordinator.init(Some(old)), coordinator.request(old, add_lane(0))), (Err(Refusal::Fenced), Refusal::Fenced));
-    assert_eq!(coordinator.request(TransactionProducer { id: 99, ..new }, add_lane(0)), Refusal::UnknownProducer);
+    assert_eq!(
+        (coordinator.init(Some(old)), coordinator.request(old, add_lane(0))),
+        (Err(Refusal::Fenced), Refusal::Fenced)
+    );
+    assert_eq!(
+        coordinator.request(TransactionProducer { id: 99, ..new }, add_lane(0)),
+        Refusal::UnknownProducer
+    );
 }
 
 #[test]
@@ -169,7 +183,10 @@ fn aborts_on_timeout_and_allows_reinit() {
     coordinator.request(producer, add_lane(1));
     assert_eq!(coordinator.table.take_decided(), []);
     coordinator.advance(1);
-    assert_eq!(coordinator.table.take_fenced(), [FencedProducer { key: key(), producer, cause: FenceCause::TimedOut }]);
+    assert_eq!(
+        coordinator.table.take_fenced(),
+        [FencedProducer { key: key(), producer, cause: FenceCause::TimedOut }]
+    );
     assert_eq!(coordinator.finish().state(), State::Aborting, "its time counts from its beginning");
     assert_eq!(coordinator.request(producer, Ask::Commit(true)), Refusal::Fenced);
     let next = coordinator.init(Some(producer)).unwrap();
@@ -188,11 +205,15 @@ fn enforces_owner_and_rotates_producer_before_epoch_overflow() {
     assert_eq!(coordinator.request_as("you", Some(first), add_lane(0)).refusal(), Refusal::NotOwner);
     let list = || Ask::List(Default::default());
     assert_eq!(
-        [coordinator.request_as("you", None, list()).listed.len(), coordinator.request_as("root", None, list()).listed.len()],
+        [
+            coordinator.request_as("you", None, list()).listed.len(),
+            coordinator.request_as("root", None, list()).listed.len()
+        ],
         [0, 1]
     );
-    let epochs =
-        (0..i16::MAX).map(|_| coordinator.init_as("root", None).unwrap()).take_while(|producer| producer.id == first.id);
+    let epochs = (0..i16::MAX)
+        .map(|_| coordinator.init_as("root", None).unwrap())
+        .take_while(|producer| producer.id == first.id);
     assert_eq!(epochs.last().unwrap().epoch, i32::from(i16::MAX) - 1);
     let init = Init { timeout_ms: MAX_TIMEOUT_MS + 1, unused_producer: 1, max_timeout_ms: 0 };
     assert_eq!(coordinator.request_as("root", None, Ask::Init(init)).refusal(), Refusal::TimeoutTooLong);
@@ -212,10 +233,13 @@ fn aborts_lingering_batch_on_second_report() {
     let ended = coordinator.finish();
     assert_eq!((ended.state(), ended.fences, ended.lanes), (State::Aborting, true, vec![lane(0), lane(1)]));
     let unknown = TransactionProducer { id: 99, epoch: 4 };
-    [lingering_report(2), lingering_report(2)].into_iter().for_each(|operation| assert_eq!(coordinator.request(unknown, operation), OK));
+    [lingering_report(2), lingering_report(2)]
+        .into_iter()
+        .for_each(|operation| assert_eq!(coordinator.request(unknown, operation), OK));
     let ended = coordinator.finish();
     assert_eq!((ended.producer, ended.number, ended.lanes), (Some(unknown), 0, vec![lane(2)]));
-    let fenced: Vec<_> = coordinator.table.take_fenced().iter().map(|report| (report.producer, report.cause)).collect();
+    let fenced: Vec<_> =
+        coordinator.table.take_fenced().iter().map(|report| (report.producer, report.cause)).collect();
     assert_eq!(fenced, [(producer, FenceCause::Lingering), (unknown, FenceCause::Lingering)]);
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use meridian_metadata::catalog::FeatureLevel;
-use meridian_metadata::catalog::{Change, Command, Outcome, CatalogError};
+use meridian_metadata::catalog::{CatalogError, Change, Command, Outcome};
 use meridian_types::NodeId;
 use meridian_wire::{ApiError, Reason};
 use tokio::time::Instant;
@@ -26,7 +26,10 @@ impl Gateway {
     /// # Errors
     /// Fails if the catalog rejects the change or has no reachable leader.
     pub async fn commit_change(&self, change: Change) -> Result<Outcome, ApiError> {
-        Ok(self.commit_change_with_limits(change, PROPOSE_TIMEOUT, Instant::now() + DEFAULT_PROPAGATION_TIMEOUT).await?.0)
+        Ok(self
+            .commit_change_with_limits(change, PROPOSE_TIMEOUT, Instant::now() + DEFAULT_PROPAGATION_TIMEOUT)
+            .await?
+            .0)
     }
 
     /// Like [`Gateway::commit_change`], with `timeout` for the proposal and `confirm_deadline` for the confirmations.
@@ -46,9 +49,11 @@ impl Gateway {
         let (outcome, entries) = self.propose_with_entry_count(change, timeout).await?;
         let committed_at = Instant::now();
         let confirm_deadline = confirm_deadline.max(committed_at + MIN_PROPAGATION_TIMEOUT);
-        let confirm_deadline = self.call_deadline().map_or(confirm_deadline, |deadline| deadline.min(confirm_deadline));
+        let confirm_deadline =
+            self.call_deadline().map_or(confirm_deadline, |deadline| deadline.min(confirm_deadline));
         // Do not wait for a node that this change adds (not serving yet) or removes (no longer replicating).
-        let nodes = catalog.state().nodes().map(|node| node.id).filter(|id| nodes_before.contains(id)).collect();
+        let nodes =
+            catalog.state().nodes().map(|node| node.id).filter(|id| nodes_before.contains(id)).collect();
         let mut unconfirmed = catalog.wait_for_propagation(entries, nodes, confirm_deadline.into_std()).await;
         unconfirmed.remove(&self.local_node().node);
         if adds_lanes && !unconfirmed.is_empty() {
@@ -66,10 +71,16 @@ impl Gateway {
         Ok(self.propose_with_entry_count(change, PROPOSE_TIMEOUT).await?.0)
     }
 
-    async fn propose_with_entry_count(&self, change: Change, timeout: Duration) -> Result<(Outcome, u64), ApiError> {
+    async fn propose_with_entry_count(
+        &self,
+        change: Change,
+        timeout: Duration,
+    ) -> Result<(Outcome, u64), ApiError> {
         let command = Command::new(self.clock().now(), change);
         match Box::pin(self.catalog().propose_with_index(command, timeout)).await {
-            Ok((reply, entries)) => Ok((reply.inspect_err(|rejection| self.count_quota_rejection(rejection))?, entries)),
+            Ok((reply, entries)) => {
+                Ok((reply.inspect_err(|rejection| self.count_quota_rejection(rejection))?, entries))
+            }
             Err(error) => Err(ApiError::new(
                 Reason::CatalogUnavailable,
                 format!("cannot change the catalog: {error}; publishing and reading are not affected"),

@@ -13,7 +13,7 @@ use crate::publish::batch_stream::serve_batch_stream;
 use crate::publish::events::UNBUDGETED_BYTES;
 use crate::publish::events::publish_events;
 use crate::subscribe::latest::latest_with_open_transactions;
-use crate::subscribe::subscription::{SubscriptionOutput, DeliveryOrder, open, open_with_auto_credit};
+use crate::subscribe::subscription::{DeliveryOrder, SubscriptionOutput, open, open_with_auto_credit};
 use meridian_transport::exchange::ResetHandle;
 use meridian_transport::request_messages::{RequestMessages, RequestStream};
 use meridian_transport::response_body::{ResponseMemory, ResponseMessages};
@@ -40,7 +40,10 @@ impl EventApi {
     }
 
     /// Builds a streaming response whose messages bypass tonic, which adds only the final status.
-    fn subscription_response(&self, subscription: Result<SubscriptionOutput, ApiError>) -> Result<Response<SubscribeResponseStream>, Status> {
+    fn subscription_response(
+        &self,
+        subscription: Result<SubscriptionOutput, ApiError>,
+    ) -> Result<Response<SubscribeResponseStream>, Status> {
         let (messages, end) = subscription.map_err(|error| self.reject(error))?;
         let mut response = Response::new(end.map(Err).boxed());
         response.extensions_mut().insert(ResponseMessages::new(messages));
@@ -84,8 +87,11 @@ impl v1::event_service_server::EventService for EventApi {
         request: Request<Streaming<v1::PublishBatchesRequest>>,
     ) -> Result<Response<Self::PublishBatchesStream>, Status> {
         self.gateway.check_ready().map_err(|error| self.reject(error))?;
-        let (sender, queued, end) =
-            response_stream(MAX_UNREAD_RESPONSES, reset_handle(&request), self.gateway.config().slow_reader_timeout);
+        let (sender, queued, end) = response_stream(
+            MAX_UNREAD_RESPONSES,
+            reset_handle(&request),
+            self.gateway.config().slow_reader_timeout,
+        );
         tokio::spawn(serve_batch_stream(self.gateway.clone(), RequestStream::new(request), sender));
         Ok(Response::new(Box::pin(chain_status(queued, end))))
     }
@@ -108,9 +114,15 @@ impl v1::event_service_server::EventService for EventApi {
         self.subscription_response(open(self.gateway.clone(), RequestStream::new(request), reset).await)
     }
 
-    async fn read(&self, request: Request<v1::SubscribeStart>) -> Result<Response<SubscribeResponseStream>, Status> {
+    async fn read(
+        &self,
+        request: Request<v1::SubscribeStart>,
+    ) -> Result<Response<SubscribeResponseStream>, Status> {
         let reset = reset_handle(&request);
-        self.subscription_response(open_with_auto_credit(self.gateway.clone(), request.into_inner(), DeliveryOrder::ByKey, reset).await)
+        self.subscription_response(
+            open_with_auto_credit(self.gateway.clone(), request.into_inner(), DeliveryOrder::ByKey, reset)
+                .await,
+        )
     }
 
     async fn latest(

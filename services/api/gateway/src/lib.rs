@@ -5,13 +5,13 @@
 
 pub mod admission;
 pub mod audit;
-pub mod grpc_web;
 pub mod catalog_changes;
 pub mod event_service;
 pub mod gateway;
-pub mod system_events;
+pub mod grpc_web;
 pub mod publish;
 pub mod quotas;
 pub mod subscribe;
+pub mod system_events;
 
 pub use gateway::{Environment, Gateway, GatewayConfig};

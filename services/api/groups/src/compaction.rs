@@ -11,8 +11,8 @@ use meridian_types::ShardId;
 use meridian_wire::ApiError;
 use tokio::time::MissedTickBehavior;
 
+use super::errors::{not_leader, not_persisted};
 use super::lookup::wait_applied;
-use super::errors::{not_persisted, not_leader};
 use crate::manager::GroupManager;
 use meridian_reads::state_rows::RowQuery;
 

@@ -4,11 +4,11 @@
 
 mod colocation;
 mod commit;
+mod failover;
 mod inherit;
 mod protection;
 mod queue;
 mod scope;
-mod failover;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,9 +16,9 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use meridian_coordination::group::{Group, LogTime, Now, Heartbeat};
+use meridian_coordination::group::{Group, Heartbeat, LogTime, Now};
 use meridian_coordination::queue::Queue;
-use meridian_coordination::queue_settings::{Settings, resolve, millis};
+use meridian_coordination::queue_settings::{Settings, millis, resolve};
 use meridian_coordination::stored::{GroupId, tombstone};
 use meridian_region::Route;
 use meridian_shard::ShardHandle;
@@ -29,14 +29,16 @@ use parking_lot::Mutex;
 use v1::ask_group_request::Ask;
 use v1::ask_group_response::Answer;
 
-use super::routing::DELETED_TERM;
+use super::errors::{
+    RETRY_AFTER, invalid, not_a_consumer_group, not_a_queue, not_found, not_leader, not_persisted,
+};
 use super::lookup::wait_applied;
 use super::queue::handle::QueueHandle;
-use super::errors::{RETRY_AFTER, invalid, not_a_queue, not_a_consumer_group, not_found, not_persisted, not_leader};
+use super::routing::DELETED_TERM;
 use crate::kafka_membership::exchange;
 use crate::manager::GroupManager;
 use crate::queue::load::restore_queue;
-use crate::runtime::coordinator::{GroupCell, Coordinator, ActiveRegion, GroupState, QueueState};
+use crate::runtime::coordinator::{ActiveRegion, Coordinator, GroupCell, GroupState, QueueState};
 use crate::runtime::row_writer::{CommitError, WriteTicket};
 
 /// Maximum number of members per group. Every membership change writes the full member list to the log.
@@ -122,7 +124,16 @@ impl GroupManager {
         };
         let (cell, partitions) = (coordinator.cell(&id), stream.settings.partitions);
         let (stream, previous_partition_counts) = (stream.name.clone(), stream.past_partition_counts.clone());
-        let call = GroupCall { manager: self, coordinator, cell, id, start, stream, partitions, previous_partition_counts };
+        let call = GroupCall {
+            manager: self,
+            coordinator,
+            cell,
+            id,
+            start,
+            stream,
+            partitions,
+            previous_partition_counts,
+        };
         call.cell.state.get_or_try_init(|| call.load(&leader)).await?;
         // A leaving member neither waits for unreachable regions nor triggers a takeover.
         if !is_leaving && !call.renew_standby(request.works_in)? {
@@ -156,9 +167,7 @@ impl GroupManager {
         match operation {
             Ask::Heartbeat(heartbeat) => call.heartbeat(heartbeat).await.map(Answer::Heartbeat),
             Ask::Commit(commit) => call.commit(&commit).await.map(Answer::Commit),
-            Ask::CommitOfTransaction(commit) => {
-                call.commit_transactional(&commit).await.map(Answer::Commit)
-            }
+            Ask::CommitOfTransaction(commit) => call.commit_transactional(&commit).await.map(Answer::Commit),
             Ask::Transaction(_) | Ask::KafkaMembership(_) => {
                 Err(invalid("invalid request: this operation must not specify a stream"))
             }
@@ -166,17 +175,22 @@ impl GroupManager {
             Ask::Update(update) => Box::pin(call.update(&update)).await.map(Answer::Updated),
             // A query from another region has no stream set, and must not trigger further remote queries.
             Ask::Get(get) => call.get(get.stream.is_some()).await.map(Answer::Group),
-            Ask::Reset(reset) => {
-                call.reset(reset.dry_run).await.map(|previous_cursor| Answer::Before(previous_cursor.to_bytes().into()))
-            }
+            Ask::Reset(reset) => call
+                .reset(reset.dry_run)
+                .await
+                .map(|previous_cursor| Answer::Before(previous_cursor.to_bytes().into())),
             Ask::Delete(_) => call.delete().await.map(Answer::Deleted),
             Ask::PutQueue(put) => {
                 call.put_queue(Some(put.settings.unwrap_or_default())).await.map(Answer::PutQueue)
             }
             Ask::Receive(receive) => Box::pin(call.receive(receive)).await.map(Answer::Received),
             Ask::Settle(settle) => Box::pin(call.settle(&settle)).await.map(Answer::Settled),
-            Ask::QueuedEvent(event) => Box::pin(call.queue_handle()?.look_up(&event)).await.map(Answer::QueuedEvent),
-            Ask::Redrive(redrive) => Box::pin(call.queue_handle()?.redrive(&redrive)).await.map(Answer::Redriven),
+            Ask::QueuedEvent(event) => {
+                Box::pin(call.queue_handle()?.look_up(&event)).await.map(Answer::QueuedEvent)
+            }
+            Ask::Redrive(redrive) => {
+                Box::pin(call.queue_handle()?.redrive(&redrive)).await.map(Answer::Redriven)
+            }
             Ask::RestoreQueue(state) => {
                 Box::pin(call.queue_handle()?.restore(&state)).await.map(Answer::QueueRestored)
             }
@@ -191,11 +205,16 @@ impl GroupCall<'_> {
         wait_applied(leader).await?;
         let (manager, home) = (self.manager, self.manager.host().local_origin().region);
         let record = manager.find_group(&self.id).await?;
-        let Some(record) = record else { return Ok(Mutex::new(GroupState::new(None, 0, ActiveRegion::Local))) };
+        let Some(record) = record else {
+            return Ok(Mutex::new(GroupState::new(None, 0, ActiveRegion::Local)));
+        };
         let (term, region) = (record.term(), record.shard.origin.region);
         if region != home {
-            let active_region =
-                if record.stored.deleted { ActiveRegion::Local } else { ActiveRegion::Remote(region, Instant::now()) };
+            let active_region = if record.stored.deleted {
+                ActiveRegion::Local
+            } else {
+                ActiveRegion::Remote(region, Instant::now())
+            };
             return Ok(Mutex::new(GroupState::new(None, term, active_region)));
         }
         let mut stances = BTreeMap::new();
@@ -203,7 +222,11 @@ impl GroupCall<'_> {
             let statuses = manager.query_group_statuses(&self.id, false).await;
             // Another region may have taken the group over while this one was down.
             if let Some((other_region, _)) = failover::find_active_region(&statuses, v1::GroupScope::Global) {
-                return Ok(Mutex::new(GroupState::new(None, term, ActiveRegion::Remote(other_region, Instant::now()))));
+                return Ok(Mutex::new(GroupState::new(
+                    None,
+                    term,
+                    ActiveRegion::Remote(other_region, Instant::now()),
+                )));
             }
             stances = failover::region_stances(&statuses, &manager.local_node().region.to_string());
         }
@@ -269,7 +292,11 @@ impl GroupCall<'_> {
 
     fn apply_partition_increase(&self, group: &mut Group) {
         if !self.previous_partition_counts.is_empty() {
-            group.record_partition_increase(self.partitions, &self.previous_partition_counts, self.manager.clock().now());
+            group.record_partition_increase(
+                self.partitions,
+                &self.previous_partition_counts,
+                self.manager.clock().now(),
+            );
         }
     }
 
@@ -324,7 +351,11 @@ impl GroupCall<'_> {
         Ok((group, existed))
     }
 
-    fn apply_heartbeat(&self, heartbeat: Heartbeat, scope: v1::GroupScope) -> Result<HeartbeatOutcome, ApiError> {
+    fn apply_heartbeat(
+        &self,
+        heartbeat: Heartbeat,
+        scope: v1::GroupScope,
+    ) -> Result<HeartbeatOutcome, ApiError> {
         let mut state = self.state()?;
         // Track departures even while the group is active elsewhere, because this region may take over soon.
         if !state.departed.accept_heartbeat(&heartbeat, Instant::now()) {
@@ -345,20 +376,25 @@ impl GroupCall<'_> {
             return Err(not_found(&self.id));
         }
         let (group, existed) = self.get_or_create_group(&mut state, scope, Reason::InvalidArgument)?;
-        if group.members.len() >= MAX_MEMBERS && !heartbeat.is_leaving && !group.members.contains_key(&heartbeat.member) {
+        if group.members.len() >= MAX_MEMBERS
+            && !heartbeat.is_leaving
+            && !group.members.contains_key(&heartbeat.member)
+        {
             let message = format!("the group has reached its limit of {MAX_MEMBERS} members");
             return Err(ApiError::new(Reason::Overloaded, message).with("limit", MAX_MEMBERS));
         }
         let is_global = group.is_global;
         let (now, last_hlc) = (self.manager.now(), |partition| self.latest_hlc(partition));
-        let outcome = group.on_heartbeat(heartbeat, self.partitions, LogTime { now, last_hlc: &last_hlc }).map_err(|fenced| {
-            let message = format!(
-                "this member was fenced by another process with the same instance id ({}); to run both \
+        let outcome = group
+            .on_heartbeat(heartbeat, self.partitions, LogTime { now, last_hlc: &last_hlc })
+            .map_err(|fenced| {
+                let message = format!(
+                    "this member was fenced by another process with the same instance id ({}); to run both \
                  processes, give each a unique instance id",
-                fenced.by
-            );
-            ApiError::new(Reason::GroupMemberFenced, message)
-        })?;
+                    fenced.by
+                );
+                ApiError::new(Reason::GroupMemberFenced, message)
+            })?;
         self.watch_colocation(group);
         if outcome.changed || !existed {
             self.coordinator.persist_group(&self.id, &mut state, &self.cell);
@@ -370,7 +406,8 @@ impl GroupCall<'_> {
         let known_generation = request.generation;
         let (scope, mut changed) = (request.scope(), self.cell.changed.subscribe());
         let (heartbeat, wait) = parse_heartbeat(request);
-        let (member, is_leaving, timeout) = (heartbeat.member.clone(), heartbeat.is_leaving, heartbeat.session_timeout);
+        let (member, is_leaving, timeout) =
+            (heartbeat.member.clone(), heartbeat.is_leaving, heartbeat.session_timeout);
         let (is_new, is_global) = match self.apply_heartbeat(heartbeat, scope)? {
             HeartbeatOutcome::Standby(region) => {
                 if known_generation > 0 && !is_leaving {
@@ -395,7 +432,10 @@ impl GroupCall<'_> {
                 let Some(group) = &state.group else { return Err(not_found(&self.id)) };
                 let has_update = must_respond || !group.is_assignment_current(&member, known_generation);
                 let is_wait_over = tokio::time::Instant::now() >= deadline || self.has_new_partitions();
-                ((has_update || is_wait_over).then(|| self.assignment_response(group, &member, timeout)), state.ticket)
+                (
+                    (has_update || is_wait_over).then(|| self.assignment_response(group, &member, timeout)),
+                    state.ticket,
+                )
             };
             if let Some(response) = response {
                 // Never return an assignment that a new coordinator might not know, or might have changed.
@@ -436,7 +476,8 @@ impl GroupCall<'_> {
 
     fn assignment_response(&self, group: &Group, member: &str, timeout: Duration) -> v1::HeartbeatResponse {
         let assignment = group.assignment(member);
-        let partitions: BTreeSet<Partition> = assignment.iter().map(|assignment| assignment.partition).collect();
+        let partitions: BTreeSet<Partition> =
+            assignment.iter().map(|assignment| assignment.partition).collect();
         let assigned = assignment.iter().map(|assignment| v1::AssignedPartition {
             partition: assignment.partition.0,
             epoch: assignment.epoch,
@@ -485,7 +526,8 @@ impl GroupCall<'_> {
         if let ActiveRegion::Remote(region, _) = active_region
             && may_query_remote
         {
-            let status = self.manager.group_status_in(region, &self.id).await.filter(|status| status.is_active);
+            let status =
+                self.manager.group_status_in(region, &self.id).await.filter(|status| status.is_active);
             group = match (status, group) {
                 (Some(status), _) => Some(status.group),
                 (None, Some(group)) => Some(Box::pin(self.with_replicated_state(group)).await),
@@ -502,7 +544,8 @@ impl GroupCall<'_> {
     /// Adds the replicated settings and progress to what a standby region knows while the active one is unreachable.
     async fn with_replicated_state(&self, group: v1::Group) -> v1::Group {
         let Ok(Some(record)) = self.manager.find_group(&self.id).await else { return group };
-        let rows = self.manager.scan_prefix(self.id.positions_prefix(), record.shard).await.unwrap_or_default();
+        let rows =
+            self.manager.scan_prefix(self.id.positions_prefix(), record.shard).await.unwrap_or_default();
         let Some(stored) = Group::from_rows(&record.stored, &rows, Instant::now()) else { return group };
         let group = v1::Group {
             cursor: stored.cursor(|_| true).to_bytes().into(),
@@ -537,9 +580,13 @@ impl GroupCall<'_> {
     }
 
     /// Creates a work queue or updates its settings. With `None`, an existing queue keeps its settings.
-    async fn put_queue(&self, requested: Option<v1::QueueSettings>) -> Result<v1::PutQueueResponse, ApiError> {
+    async fn put_queue(
+        &self,
+        requested: Option<v1::QueueSettings>,
+    ) -> Result<v1::PutQueueResponse, ApiError> {
         let is_change = requested.is_some();
-        let settings = resolve(requested.unwrap_or_default(), &self.stream, &self.id.name).map_err(invalid)?;
+        let settings =
+            resolve(requested.unwrap_or_default(), &self.stream, &self.id.name).map_err(invalid)?;
         let is_new = self.state()?.group.is_none();
         let start =
             if is_new { Box::pin(self.manager.queue_start(&self.start)).await? } else { self.start.clone() };
@@ -583,7 +630,8 @@ impl GroupCall<'_> {
             return Some(v1::Group { scope, active_region, ..v1::Group::default() });
         }
         let group = state.group.as_ref()?;
-        let partition_count = |id: &str| group.ownership.iter().filter(|owned| owned.owner.as_deref() == Some(id)).count();
+        let partition_count =
+            |id: &str| group.ownership.iter().filter(|owned| owned.owner.as_deref() == Some(id)).count();
         let members = group.members.iter().map(|(id, member)| v1::GroupMember {
             member: id.to_string(),
             instance: member.instance.clone(),

@@ -6,9 +6,9 @@
 
 use meridian_batch::{Limits, decode, outside_transaction};
 use meridian_coordination::export;
-use meridian_coordination::queue::key_hash;
-use meridian_coordination::queue::jobs::EventPosition;
 use meridian_coordination::queue::dead_letters::{DeadLetterStream, parse_dead_letter};
+use meridian_coordination::queue::jobs::EventPosition;
+use meridian_coordination::queue::key_hash;
 use meridian_coordination::queue::rows::QueueLoader;
 use meridian_coordination::queue_settings::Settings;
 use meridian_coordination::stored::{GroupId, decode_group};
@@ -19,12 +19,12 @@ use meridian_types::{Cursor, Hlc, Lane, Offset, Partition, ShardId, shard_of_gro
 use meridian_wire::{ApiError, v1};
 use v1::group_state_page::Part;
 
-use super::lookup::GroupRecord;
 use super::errors::not_found;
+use super::lookup::GroupRecord;
 use crate::manager::GroupManager;
+use meridian_reads::lane_read::{LaneBatch, damaged};
 use meridian_reads::routed_read::read_in_region;
 use meridian_reads::state_rows::RowQuery;
-use meridian_reads::lane_read::{LaneBatch, damaged};
 
 /// Rows of a queue per page. A row of settled events expands to 60 KiB at most.
 const PAGE_ROWS: usize = 50;
@@ -47,7 +47,9 @@ pub async fn export_group(
         None
     } else if part == Part::DeadLetters {
         let dead_letter_records = read_dead_letter_records(manager, id, shard, &stored).await?;
-        let next = export_dead_letters(manager, id, stored.created_ms, dead_letter_records, &page, &mut state).await?;
+        let next =
+            export_dead_letters(manager, id, stored.created_ms, dead_letter_records, &page, &mut state)
+                .await?;
         Some(next.unwrap_or_else(|| first_page_of(Part::Jobs)))
     } else {
         let prefix = if part == Part::Jobs { id.jobs_prefix() } else { id.settled_prefix() };
@@ -72,12 +74,17 @@ pub async fn export_group(
     Ok(v1::GetGroupStateResponse { state: Some(state), next_page })
 }
 
-async fn find_in_replicas(manager: &GroupManager, id: &GroupId, region: &RegionRow) -> Result<GroupRecord, ApiError> {
+async fn find_in_replicas(
+    manager: &GroupManager,
+    id: &GroupId,
+    region: &RegionRow,
+) -> Result<GroupRecord, ApiError> {
     let shard_number = shard_of_group(id.tenant, &id.name, region.shards);
     let shards: Vec<ShardId> = region.origins().map(|origin| ShardId { origin, no: shard_number }).collect();
     let query = RowQuery { prefix: id.group_key(), after: None, limit: 1 };
     let rows = manager.reads().read_rows(shards.clone(), &query).await?;
-    let unreachable_shard = shards.into_iter().find(|shard| rows.iter().all(|(responding_shard, _)| responding_shard != shard));
+    let unreachable_shard =
+        shards.into_iter().find(|shard| rows.iter().all(|(responding_shard, _)| responding_shard != shard));
     let record = rows.into_iter().filter_map(|(shard, rows)| {
         let stored = decode_group(&rows.first()?.value)?;
         Some(GroupRecord { shard, stored })
@@ -106,15 +113,22 @@ async fn read_dead_letter_records(
     stored: &v1::StoredGroup,
 ) -> Result<Vec<DeadLetterStream>, ApiError> {
     let rows =
-        read_replica_rows(manager, shard, RowQuery { prefix: id.dead_letters_key(), after: None, limit: 1 }).await?;
+        read_replica_rows(manager, shard, RowQuery { prefix: id.dead_letters_key(), after: None, limit: 1 })
+            .await?;
     let settings = Settings::from_message(&stored.queue.clone().unwrap_or_default());
     let mut restorer = QueueLoader::new((settings, stored.term, Cursor::start(id.stream)), id, manager.now());
     rows.iter().for_each(|row| restorer.load_row(row));
     let queue = restorer.finish();
-    let mut dead_letter_records: Vec<DeadLetterStream> = queue.dead_letter_streams().into_iter().map(|stream| queue.dead_letter_record(stream)).collect();
-    dead_letter_records.retain(|dead_letter_record| dead_letter_record.count > 0 && manager.catalog().state().stream(dead_letter_record.redrive_cursor.stream).is_some());
+    let mut dead_letter_records: Vec<DeadLetterStream> =
+        queue.dead_letter_streams().into_iter().map(|stream| queue.dead_letter_record(stream)).collect();
+    dead_letter_records.retain(|dead_letter_record| {
+        dead_letter_record.count > 0
+            && manager.catalog().state().stream(dead_letter_record.redrive_cursor.stream).is_some()
+    });
     // Rows of early releases do not name their lanes.
-    dead_letter_records.iter_mut().for_each(|dead_letter_record| dead_letter_record.end.advance(shard.origin, Partition(0), Offset::ZERO));
+    dead_letter_records.iter_mut().for_each(|dead_letter_record| {
+        dead_letter_record.end.advance(shard.origin, Partition(0), Offset::ZERO)
+    });
     Ok(dead_letter_records)
 }
 
@@ -143,8 +157,9 @@ async fn export_dead_letters(
         };
         let _permit = manager.gateway().budgets().unpacked.acquire(BATCH_BYTES as u64).await;
         let (id, dead_letter_record) = (id.clone(), dead_letter_record.clone());
-        let jobs =
-            tokio::task::spawn_blocking(move || dead_letter_jobs(&id, created_ms, &dead_letter_record, (lane, from), batches));
+        let jobs = tokio::task::spawn_blocking(move || {
+            dead_letter_jobs(&id, created_ms, &dead_letter_record, (lane, from), batches)
+        });
         state.jobs = jobs.await.map_err(|_| manager.not_ready())??;
         let (letter_lane, letter_offset) = (Some(lane.into()), next.0);
         return Ok(Some(v1::GroupStatePage { letter_lane, letter_offset, ..page.clone() }));
@@ -171,10 +186,13 @@ fn dead_letter_jobs(
             .map_err(|error| damaged(lane, base, &error))?;
         for (offset, record) in (base.0..).zip(records).filter(|(offset, _)| *offset >= from.0) {
             let dead_letter = parse_dead_letter(&record.event.headers);
-            let dead_letter =
-                dead_letter.filter(|dead_letter| dead_letter.position.lane.stream == id.stream && dead_letter.group == id.name);
-            let dead_letter = dead_letter
-                .filter(|dead_letter| !dead_letter_record.is_obsolete(EventPosition { lane, offset: Offset(offset) }, dead_letter.position));
+            let dead_letter = dead_letter.filter(|dead_letter| {
+                dead_letter.position.lane.stream == id.stream && dead_letter.group == id.name
+            });
+            let dead_letter = dead_letter.filter(|dead_letter| {
+                !dead_letter_record
+                    .is_obsolete(EventPosition { lane, offset: Offset(offset) }, dead_letter.position)
+            });
             jobs.extend(dead_letter.map(|dead_letter| v1::StoredJob {
                 origin: Some(dead_letter.position.lane.origin.into()),
                 partition: dead_letter.position.lane.partition.0,

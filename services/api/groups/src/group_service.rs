@@ -6,7 +6,9 @@ use std::time::Instant;
 
 use futures::{StreamExt as _, TryStreamExt as _};
 use meridian_access::Resource;
-use meridian_coordination::stored::{GroupId, committed_ms, named_groups_prefix, tenant_groups_prefix, decode_group};
+use meridian_coordination::stored::{
+    GroupId, committed_ms, decode_group, named_groups_prefix, tenant_groups_prefix,
+};
 use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::catalog::StreamRow;
 use meridian_types::{
@@ -18,9 +20,9 @@ use v1::ask_group_request::Ask;
 use v1::ask_group_response::Answer;
 use v1::group_start::From;
 
-use super::lookup::GroupRecord;
+use super::errors::{invalid, parse_group_name};
 use super::lag::replayed_and_skipped;
-use super::errors::{parse_group_name, invalid};
+use super::lookup::GroupRecord;
 use crate::manager::GroupManager;
 use meridian_gateway::subscribe::latest::latest_cursor;
 use meridian_reads::state_rows::RowQuery;
@@ -53,7 +55,11 @@ pub fn unexpected_response(response: &Answer) -> ApiError {
 }
 
 impl GroupApi {
-    pub async fn resolve(&self, stream: Option<&v1::StreamRef>, group: &str) -> Result<ResolvedGroup, ApiError> {
+    pub async fn resolve(
+        &self,
+        stream: Option<&v1::StreamRef>,
+        group: &str,
+    ) -> Result<ResolvedGroup, ApiError> {
         let name = parse_group_name(group)?;
         let (Principal { tenant, tenant_name }, row) = self.0.gateway().stream(stream).await?;
         self.0.gateway().authorize(&Resource::Group(tenant_name, row.name.clone(), name.clone()))?;
@@ -83,7 +89,10 @@ impl GroupApi {
         Ok(cursor.to_bytes())
     }
 
-    async fn handle_heartbeat(&self, mut request: v1::HeartbeatRequest) -> Result<v1::HeartbeatResponse, ApiError> {
+    async fn handle_heartbeat(
+        &self,
+        mut request: v1::HeartbeatRequest,
+    ) -> Result<v1::HeartbeatResponse, ApiError> {
         self.0.check_ready()?;
         for (field, text) in
             [("member", &request.member), ("instance", &request.instance), ("host", &request.host)]
@@ -113,7 +122,8 @@ impl GroupApi {
         }
         let ResolvedGroup { id, row } = self.resolve(request.stream.as_ref(), &request.group).await?;
         let is_first = request.generation == 0 && !request.leaves;
-        let start = if is_first { self.start_cursor(&row, request.start.as_ref()).await? } else { Vec::new() };
+        let start =
+            if is_first { self.start_cursor(&row, request.start.as_ref()).await? } else { Vec::new() };
         if is_first {
             self.0.gateway().require_feature_level(FeatureLevel::Groups).await?;
         }
@@ -134,7 +144,9 @@ impl GroupApi {
 
     async fn handle_commit(&self, request: v1::CommitRequest) -> Result<v1::CommitResponse, ApiError> {
         self.0.check_ready()?;
-        if let Some(size) = request.notes.iter().map(|note| note.note.len()).find(|len| *len > MAX_METADATA_BYTES) {
+        if let Some(size) =
+            request.notes.iter().map(|note| note.note.len()).find(|len| *len > MAX_METADATA_BYTES)
+        {
             let message = format!(
                 "the offset metadata in `notes` is too long: {size} bytes, and the limit is {MAX_METADATA_BYTES}"
             );
@@ -142,7 +154,9 @@ impl GroupApi {
         }
         let ResolvedGroup { id, row } = self.resolve(request.stream.as_ref(), &request.group).await?;
         let cursor_stream = Cursor::from_bytes(&request.cursor).map(|cursor| cursor.stream).ok();
-        if cursor_stream.is_some_and(|cursor_stream| self.0.catalog().state().deleted_predecessors(&row).any(|deleted| deleted == cursor_stream)) {
+        if cursor_stream.is_some_and(|cursor_stream| {
+            self.0.catalog().state().deleted_predecessors(&row).any(|deleted| deleted == cursor_stream)
+        }) {
             // The member does not know yet that the stream was deleted and recreated.
             return Ok(v1::CommitResponse {
                 lost: request.holds.iter().map(|assignment| assignment.partition).collect(),
@@ -178,12 +192,14 @@ impl GroupApi {
         self.0.check_ready()?;
         let ResolvedGroup { id, .. } = self.resolve(request.stream.as_ref(), &request.group).await?;
         // Only a real change raises the feature level, which ends the possibility of a downgrade.
-        let current = match self.0.call_coordinator(&id, Vec::new(), Ask::Get(v1::GetGroupRequest::default())).await? {
-            Answer::Group(response) => response.group.unwrap_or_default(),
-            other => return Err(unexpected_response(&other)),
-        };
+        let current =
+            match self.0.call_coordinator(&id, Vec::new(), Ask::Get(v1::GetGroupRequest::default())).await? {
+                Answer::Group(response) => response.group.unwrap_or_default(),
+                other => return Err(unexpected_response(&other)),
+            };
         let changes_scope = ![v1::GroupScope::Unspecified, current.scope()].contains(&request.scope());
-        let protection = request.deletion_protection.filter(|requested| *requested != current.deletion_protection);
+        let protection =
+            request.deletion_protection.filter(|requested| *requested != current.deletion_protection);
         if !changes_scope && protection.is_none() {
             return Ok(v1::UpdateGroupResponse { changed: false });
         }
@@ -251,7 +267,11 @@ impl GroupApi {
             "" => None,
             token => Some(parse_page_token(principal.tenant, token)?),
         };
-        let size = if request.page_size == 0 { MAX_PAGE_SIZE } else { MAX_PAGE_SIZE.min(request.page_size as usize) };
+        let size = if request.page_size == 0 {
+            MAX_PAGE_SIZE
+        } else {
+            MAX_PAGE_SIZE.min(request.page_size as usize)
+        };
         let name = match request.group.as_str() {
             "" => None,
             name => Some(parse_group_name(name)?),
@@ -280,7 +300,9 @@ impl GroupApi {
             .min();
         let mut groups: BTreeMap<Vec<u8>, GroupRecord> = BTreeMap::new();
         for (shard, rows) in rows {
-            for row in rows.into_iter().filter(|row| complete_up_to.as_ref().is_none_or(|last| row.key <= *last)) {
+            for row in
+                rows.into_iter().filter(|row| complete_up_to.as_ref().is_none_or(|last| row.key <= *last))
+            {
                 let Some(stored) = decode_group(&row.value) else { continue };
                 let is_visible =
                     shard.origin.region == home || stored.scope == i32::from(v1::GroupScope::Global);
@@ -293,13 +315,18 @@ impl GroupApi {
         let mut summaries: Vec<(Vec<u8>, v1::GroupSummary)> = Vec::new();
         let (mut resume_key, mut locations) = (complete_up_to.map(|last| last.to_vec()), Vec::new());
         for (key, record) in groups {
-            let Some(id) = GroupId::from_group_key(&key).filter(|id| filter.is_none_or(|filter| filter == id.stream)) else {
+            let Some(id) =
+                GroupId::from_group_key(&key).filter(|id| filter.is_none_or(|filter| filter == id.stream))
+            else {
                 continue;
             };
             let Some(row) = state.stream(id.stream).filter(|_| !record.stored.deleted) else { continue };
             let Ok(name) = StreamName::new(id.name.as_str()) else { continue };
-            if !self.0.gateway().can_see(&Resource::Group(principal.tenant_name.clone(), row.name.clone(), name))
-            {
+            if !self.0.gateway().can_see(&Resource::Group(
+                principal.tenant_name.clone(),
+                row.name.clone(),
+                name,
+            )) {
                 continue;
             }
             if summaries.len() == size {
@@ -327,7 +354,8 @@ impl GroupApi {
         });
         let commits: Vec<u64> = commits.buffered(MAX_CONCURRENT_READS).try_collect().await?;
         summaries.iter_mut().zip(commits).for_each(|((_, group), time_ms)| group.committed_ms = time_ms);
-        let next_page_token = resume_key.and_then(|key| GroupId::from_group_key(&key)).map(page_token).unwrap_or_default();
+        let next_page_token =
+            resume_key.and_then(|key| GroupId::from_group_key(&key)).map(page_token).unwrap_or_default();
         Ok(v1::ListGroupsResponse {
             groups: summaries.into_iter().map(|(_, group)| group).collect(),
             next_page_token,
@@ -346,13 +374,13 @@ impl GroupApi {
         };
         // Redriven dead letters lie before the cursor, and a reset discards them. A reset to the start delivers them
         // all again.
-        let redriven = match self.0.call_coordinator(&id, Vec::new(), Ask::Get(v1::GetGroupRequest::default())).await
-        {
-            Ok(Answer::Group(response)) if after.lanes().any(|(_, next)| next.0 > 0) => {
-                response.group.and_then(|group| group.queue_counts).map_or(0, |counts| counts.redriven)
-            }
-            _ => 0,
-        };
+        let redriven =
+            match self.0.call_coordinator(&id, Vec::new(), Ask::Get(v1::GetGroupRequest::default())).await {
+                Ok(Answer::Group(response)) if after.lanes().any(|(_, next)| next.0 > 0) => {
+                    response.group.and_then(|group| group.queue_counts).map_or(0, |counts| counts.redriven)
+                }
+                _ => 0,
+            };
         let before = match self.0.call_coordinator(&id, after.to_bytes(), Ask::Reset(request)).await? {
             Answer::Before(before) => parse_cursor(&row, &before)?,
             other => return Err(unexpected_response(&other)),

@@ -4,9 +4,9 @@ use meridian_coordination::kafka::stored;
 use meridian_coordination::stored::GroupId;
 use meridian_wire::{ApiError, Reason, v1};
 
+use crate::errors::not_persisted;
 use crate::lookup::wait_applied;
 use crate::manager::GroupManager;
-use crate::errors::not_persisted;
 use crate::runtime::coordinator::Coordinator;
 
 /// Returns the stored membership, or an empty one after a replacement has been committed.

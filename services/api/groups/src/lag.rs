@@ -9,10 +9,10 @@ use meridian_types::{Cursor, Offset, Partition, Timestamp};
 use meridian_wire::{ApiError, v1};
 
 use crate::manager::GroupManager;
-use meridian_reads::routed_read::read_in_region;
-use meridian_reads::remote_ranges::RemoteRange;
 use meridian_reads::extents::Extent;
 use meridian_reads::lane_read::{LaneBatch, read_with_permit};
+use meridian_reads::remote_ranges::RemoteRange;
+use meridian_reads::routed_read::read_in_region;
 
 /// Maximum number of lanes whose next event is looked up concurrently.
 const MAX_CONCURRENT_LOOKUPS: usize = 16;

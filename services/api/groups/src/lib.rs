@@ -3,19 +3,19 @@
 //! Any node accepts a request and routes it to the group's coordinator, which is the leader of the shard that stores
 //! the group. A response never exposes state that is not committed to the log.
 
-pub mod routing;
-mod coordinate;
-pub mod export;
-pub mod lookup;
 pub mod compaction;
+mod coordinate;
+pub mod errors;
+pub mod export;
 pub mod group_service;
 mod kafka_membership;
 pub mod lag;
+pub mod lookup;
 pub mod manager;
 pub mod protection;
 pub mod queue;
 pub mod queue_service;
-pub mod errors;
+pub mod routing;
 pub mod runtime;
 mod share_groups;
 pub mod transaction_log;

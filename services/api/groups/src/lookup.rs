@@ -13,12 +13,12 @@ use meridian_types::limits::PARTITIONS;
 use meridian_types::{Origin, RegionId, ShardId, shard_of_group};
 use meridian_wire::{ApiError, v1};
 
-use super::routing::RegionStatuses;
 use super::errors::invalid;
 use super::errors::not_leader;
+use super::routing::RegionStatuses;
 use crate::manager::GroupManager;
 use meridian_metadata::catalog::RegionRow;
-use meridian_reads::state_rows::{RowsByShard, RowQuery};
+use meridian_reads::state_rows::{RowQuery, RowsByShard};
 
 /// Rows per page. This many rows of a queue always fit into one message.
 const PAGE_ROWS: usize = 100;
@@ -47,7 +47,10 @@ impl GroupRecord {
 /// that region.
 ///
 /// The regions' replies cover rows that have not been mirrored yet.
-pub(super) fn highest_term(same_name_groups: &BTreeMap<RegionId, GroupRecord>, replies: &RegionStatuses) -> u64 {
+pub(super) fn highest_term(
+    same_name_groups: &BTreeMap<RegionId, GroupRecord>,
+    replies: &RegionStatuses,
+) -> u64 {
     let deleted = replies.iter().filter_map(|(_, reply)| reply.as_ref().ok()?.as_ref()?.deleted_term);
     same_name_groups.values().map(GroupRecord::term).chain(deleted).max().unwrap_or_default()
 }
@@ -86,7 +89,8 @@ impl GroupManager {
     /// SHARD_UNREACHABLE if no reachable log has the group and an unreachable one might. The group must not be
     /// recreated in that case.
     pub(crate) async fn find_group(&self, id: &GroupId) -> Result<Option<GroupRecord>, ApiError> {
-        let local_rows = self.reads().read_local_rows(vec![self.shard_of_group(id)], group_row_query(id)).await?;
+        let local_rows =
+            self.reads().read_local_rows(vec![self.shard_of_group(id)], group_row_query(id)).await?;
         let (others, unreachable) = self.find_in_other_logs(id).await?;
         let record = parse_records(local_rows).chain(others).max_by_key(GroupRecord::rank);
         match unreachable {
@@ -103,10 +107,14 @@ impl GroupManager {
     }
 
     /// The latest row that each other region has replicated under this group's name, whatever its scope.
-    pub(super) async fn same_name_groups(&self, id: &GroupId) -> Result<BTreeMap<RegionId, GroupRecord>, ApiError> {
+    pub(super) async fn same_name_groups(
+        &self,
+        id: &GroupId,
+    ) -> Result<BTreeMap<RegionId, GroupRecord>, ApiError> {
         let home = self.host().local_origin().region;
         let rows = self.reads().read_rows(self.other_shards(id), &group_row_query(id)).await?;
-        let mut records: Vec<GroupRecord> = parse_records(rows).filter(|row| row.shard.origin.region != home).collect();
+        let mut records: Vec<GroupRecord> =
+            parse_records(rows).filter(|row| row.shard.origin.region != home).collect();
         records.sort_by_key(GroupRecord::rank);
         Ok(records.into_iter().map(|row| (row.shard.origin.region, row)).collect())
     }
@@ -124,7 +132,10 @@ impl GroupManager {
 
     /// Returns the group's records from all logs but the coordinator's, and one unreachable shard that might have the
     /// group.
-    async fn find_in_other_logs(&self, id: &GroupId) -> Result<(Vec<GroupRecord>, Option<ShardId>), ApiError> {
+    async fn find_in_other_logs(
+        &self,
+        id: &GroupId,
+    ) -> Result<(Vec<GroupRecord>, Option<ShardId>), ApiError> {
         let (others, home) = (self.other_shards(id), self.host().local_origin().region);
         let rows = self.reads().read_rows(others.clone(), &group_row_query(id)).await?;
         let responded: Vec<ShardId> = rows.iter().map(|(shard, _)| *shard).collect();
@@ -168,7 +179,11 @@ impl GroupManager {
     }
 
     /// Returns the rows that store a group's positions, or no rows if the shard is unreachable.
-    pub(crate) async fn position_rows(&self, id: &GroupId, shard: ShardId) -> Result<Vec<StateRow>, ApiError> {
+    pub(crate) async fn position_rows(
+        &self,
+        id: &GroupId,
+        shard: ShardId,
+    ) -> Result<Vec<StateRow>, ApiError> {
         let query = RowQuery { prefix: id.positions_prefix(), after: None, limit: PARTITIONS as usize };
         Ok(self.reads().read_rows([shard], &query).await?.into_iter().flat_map(|(_, rows)| rows).collect())
     }
@@ -192,9 +207,13 @@ mod tests {
 
     #[test]
     fn highest_term_includes_unmirrored_deletion() {
-        let deleted = RemoteGroupStatus { is_active: false, group: v1::Group::default(), deleted_term: Some(2) };
-        let replies =
-            vec![(RegionId(2), Ok(Some(deleted))), (RegionId(3), Ok(None)), (RegionId(4), Err(RegionUnreachable))];
+        let deleted =
+            RemoteGroupStatus { is_active: false, group: v1::Group::default(), deleted_term: Some(2) };
+        let replies = vec![
+            (RegionId(2), Ok(Some(deleted))),
+            (RegionId(3), Ok(None)),
+            (RegionId(4), Err(RegionUnreachable)),
+        ];
         assert_eq!(highest_term(&BTreeMap::new(), &replies), 2);
     }
 }

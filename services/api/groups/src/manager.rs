@@ -7,9 +7,9 @@ use meridian_reads::context::NodeContext;
 use meridian_reads::erased_arc::ErasedArc;
 use meridian_reads::reads::Reads;
 
+use crate::runtime::catch_up::CatchUpEstimator;
 use crate::runtime::coordinator::Coordinators;
 use crate::runtime::last_stored::LatestHlcs;
-use crate::runtime::catch_up::CatchUpEstimator;
 use crate::transaction_log::TransactionLog;
 
 struct State {

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
-use meridian_coordination::stored::{GroupId, tenant_groups_prefix, decode_group};
+use meridian_coordination::stored::{GroupId, decode_group, tenant_groups_prefix};
 use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::catalog::{Catalog, StreamRow};
 use meridian_types::{RegionId, ShardId};
@@ -71,7 +71,9 @@ pub async fn check_no_protected_groups(manager: &GroupManager, stream: &StreamRo
             if !row.stored.deletion_protection || is_superseded(row, rows) || !has_nodes() {
                 continue;
             }
-            if region == manager.host().local_origin().region || !confirms_unprotected(manager, id, region).await {
+            if region == manager.host().local_origin().region
+                || !confirms_unprotected(manager, id, region).await
+            {
                 let hint = unprotect_hint(&catalog, id, row.stored.queue.is_some(), region);
                 let message = format!("cannot delete stream {}: its {hint}", stream.name);
                 return Err(ApiError::new(Reason::CatalogRefused, message).with("group", &id.name));
@@ -114,6 +116,8 @@ async fn groups_in_shard(
 /// not show that yet.
 async fn confirms_unprotected(manager: &GroupManager, id: &GroupId, region: RegionId) -> bool {
     let replies = manager.query_group_statuses(id, false).await;
-    let Some((_, Ok(reply))) = replies.into_iter().find(|(replier, _)| *replier == region) else { return false };
+    let Some((_, Ok(reply))) = replies.into_iter().find(|(replier, _)| *replier == region) else {
+        return false;
+    };
     reply.is_none_or(|reply| reply.is_active && !reply.group.deletion_protection)
 }

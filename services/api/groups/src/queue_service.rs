@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use meridian_access::{Permission, Resource};
 use meridian_coordination::queue_settings::{
-    check_lease, resolve, millis, legacy_dead_letter_stream, default_dead_letter_stream,
+    check_lease, default_dead_letter_stream, legacy_dead_letter_stream, millis, resolve,
 };
 use meridian_coordination::stored::GroupId;
 use meridian_metadata::catalog::FeatureLevel;
@@ -17,8 +17,8 @@ use v1::ask_group_request::Ask;
 use v1::ask_group_response::Answer;
 use v1::group_start::From;
 
-use super::group_service::{GroupApi, ResolvedGroup, unexpected_response};
 use super::errors::{RETRY_AFTER, invalid};
+use super::group_service::{GroupApi, ResolvedGroup, unexpected_response};
 use crate::manager::GroupManager;
 use crate::queue::exposure::exposes_dead_letters;
 use meridian_gateway::gateway::quota_table::limit::FETCH_LIMITS;
@@ -56,7 +56,11 @@ impl QueueApi {
         let (mut default, old) =
             (default_dead_letter_stream(&row.name, &id.name), legacy_dead_letter_stream(&row.name, &id.name));
         if old != default
-            && self.find(&id).await?.and_then(|group| group.queue).is_some_and(|existing| existing.dead_letters == old)
+            && self
+                .find(&id)
+                .await?
+                .and_then(|group| group.queue)
+                .is_some_and(|existing| existing.dead_letters == old)
         {
             // A queue that was created with the former default keeps it.
             if requested.dead_letters.is_empty() {
@@ -144,8 +148,10 @@ impl QueueApi {
 
     async fn handle_receive(&self, mut request: v1::ReceiveRequest) -> Result<v1::ReceiveResponse, ApiError> {
         if request.worker.len() > MAX_WORKER_NAME_BYTES {
-            let message =
-                format!("worker name is too long: {} bytes (limit: {MAX_WORKER_NAME_BYTES})", request.worker.len());
+            let message = format!(
+                "worker name is too long: {} bytes (limit: {MAX_WORKER_NAME_BYTES})",
+                request.worker.len()
+            );
             return Err(invalid(message));
         }
         if request.worker_id.len() > MAX_ID_BYTES {

@@ -49,12 +49,21 @@ pub(crate) type RegionStatuses = Vec<(RegionId, Result<Option<RemoteGroupStatus>
 impl GroupManager {
     /// Sends an operation to the group's coordinator, retrying with its successor if it does not respond. The operation
     /// may run twice if a coordinator dies before responding.
-    pub async fn call_coordinator(&self, id: &GroupId, start: Vec<u8>, operation: Ask) -> Result<Answer, ApiError> {
+    pub async fn call_coordinator(
+        &self,
+        id: &GroupId,
+        start: Vec<u8>,
+        operation: Ask,
+    ) -> Result<Answer, ApiError> {
         let request = v1::AskGroupRequest { start: start.into(), ..group_request(id, operation) };
         Box::pin(self.send_to_coordinator(id, request)).await
     }
 
-    async fn send_to_coordinator(&self, id: &GroupId, request: v1::AskGroupRequest) -> Result<Answer, ApiError> {
+    async fn send_to_coordinator(
+        &self,
+        id: &GroupId,
+        request: v1::AskGroupRequest,
+    ) -> Result<Answer, ApiError> {
         let deadline = Instant::now() + GATHER_TIMEOUT;
         let is_transient = |error: &ApiError| match error.reason {
             Reason::NotLeader | Reason::ShardUnreachable => true,
@@ -146,15 +155,22 @@ impl GroupManager {
     /// Queries all other regions about a group. `is_active_here` tells standby regions that this region has active
     /// members, so they must not take over.
     pub(crate) async fn query_group_statuses(&self, id: &GroupId, is_active_here: bool) -> RegionStatuses {
-        let active_region_id: u32 = if is_active_here { self.host().local_origin().region.0.into() } else { 0 };
+        let active_region_id: u32 =
+            if is_active_here { self.host().local_origin().region.0.into() } else { 0 };
         let regions = self.other_regions().into_iter();
-        join_all(regions.map(|region| async move { (region, self.query_group_status(region, id, active_region_id).await) }))
-            .await
+        join_all(regions.map(|region| async move {
+            (region, self.query_group_status(region, id, active_region_id).await)
+        }))
+        .await
     }
 
     /// Returns a region's report on a group, or `None` if the region is unreachable or has no such group.
     pub(crate) async fn group_status_in(&self, region: RegionId, id: &GroupId) -> Option<RemoteGroupStatus> {
-        self.query_group_status(region, id, 0).await.ok().flatten().filter(|status| status.deleted_term.is_none())
+        self.query_group_status(region, id, 0)
+            .await
+            .ok()
+            .flatten()
+            .filter(|status| status.deleted_term.is_none())
     }
 
     async fn query_group_status(
@@ -174,14 +190,24 @@ impl GroupManager {
             self.query_nodes(relay_nodes, v1::AskGroupRequest { in_region: region.0.into(), ..request }).await
         };
         let response = first_some([direct.boxed(), relayed.boxed()].into_iter().collect());
-        match tokio::time::timeout(REMOTE_QUERY_TIMEOUT, response).await.ok().flatten().ok_or(RegionUnreachable)? {
+        match tokio::time::timeout(REMOTE_QUERY_TIMEOUT, response)
+            .await
+            .ok()
+            .flatten()
+            .ok_or(RegionUnreachable)?
+        {
             Answer::Group(v1::CreateGroupResponse { group: Some(group), .. }) => {
-                Ok(Some(RemoteGroupStatus { is_active: group.active_region == name, group, deleted_term: None }))
+                Ok(Some(RemoteGroupStatus {
+                    is_active: group.active_region == name,
+                    group,
+                    deleted_term: None,
+                }))
             }
             Answer::Error(error) => {
                 let error = ApiError::from_message(&error);
                 let deleted_term = error.metadata.get(DELETED_TERM).and_then(|term| term.parse::<u64>().ok());
-                let status = RemoteGroupStatus { is_active: false, group: v1::Group::default(), deleted_term };
+                let status =
+                    RemoteGroupStatus { is_active: false, group: v1::Group::default(), deleted_term };
                 Ok(deleted_term.is_some().then_some(status))
             }
             _ => Ok(None),

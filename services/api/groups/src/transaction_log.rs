@@ -50,7 +50,12 @@ impl TransactionLog {
     }
 
     /// Logs why a producer's request was rejected. Successes and retriable errors are ignored.
-    pub fn log_if_rejected(&self, id: &str, principal: &str, response: &Result<v1::TransactionResponse, ApiError>) {
+    pub fn log_if_rejected(
+        &self,
+        id: &str,
+        principal: &str,
+        response: &Result<v1::TransactionResponse, ApiError>,
+    ) {
         let why = match response {
             Ok(response) => rejection_reason(response.refusal()),
             Err(error) => (!error.reason.is_passing()).then_some(error.message.as_str()),

@@ -130,7 +130,8 @@ pub trait Caller: Clone + Send + Sync + 'static {
     fn producers(&self, lane: Lane) -> impl Future<Output = Result<Vec<v1::LaneProducer>, ApiError>> + Send;
 
     /// Reads each lane independently, without waiting for new events. A result may contain no batches.
-    fn read(&self, reads: Vec<ReadRequest>) -> impl Future<Output = Vec<Result<ReadResult, ApiError>>> + Send;
+    fn read(&self, reads: Vec<ReadRequest>)
+    -> impl Future<Output = Vec<Result<ReadResult, ApiError>>> + Send;
 
     /// Resolves shortly after any of `lanes` has more events than at its last [`Caller::read`]. Cancel safe.
     fn wait_for_events(&self, lanes: &[ReadRequest]) -> impl Future<Output = ()> + Send;

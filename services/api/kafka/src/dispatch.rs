@@ -6,9 +6,9 @@ use kafka_protocol::messages::ApiKey;
 use kafka_protocol::protocol::{Decodable, Encodable};
 
 use crate::backend::Caller;
-use crate::messages::{CodecError, encode_response, codec_error, read};
+use crate::messages::{CodecError, codec_error, encode_response, read};
 use crate::session::Session;
-use crate::share_v2::{downgrade_request, codec_version, with_lease};
+use crate::share_v2::{codec_version, downgrade_request, with_lease};
 use crate::{fetch, groups, produce, produce_request, topics, transactions};
 
 /// A request whose header has been decoded.
@@ -39,7 +39,8 @@ impl Request {
     /// The request's version cannot represent the response.
     pub fn encode_response(&self, response: &impl Encodable) -> Result<BytesMut, DispatchError> {
         let version = codec_version(self.key, self.version);
-        encode_response(self.key, version, self.correlation_id, response).map_err(|reason| self.encode_error(reason))
+        encode_response(self.key, version, self.correlation_id, response)
+            .map_err(|reason| self.encode_error(reason))
     }
 
     fn encode_error(&self, reason: CodecError) -> DispatchError {
@@ -56,18 +57,10 @@ impl Request {
 pub(crate) enum DispatchError {
     /// The client sent a malformed request.
     #[error("cannot decode {key:?} request version {version}: {reason}")]
-    Decode {
-        key: ApiKey,
-        version: i16,
-        reason: CodecError,
-    },
+    Decode { key: ApiKey, version: i16, reason: CodecError },
     /// A handler built a response that cannot be encoded.
     #[error("cannot encode {key:?} response version {version}: {reason}")]
-    Encode {
-        key: ApiKey,
-        version: i16,
-        reason: CodecError,
-    },
+    Encode { key: ApiKey, version: i16, reason: CodecError },
 }
 
 macro_rules! handlers {
@@ -89,19 +82,19 @@ macro_rules! handlers {
                 ApiKey::Produce => {
                     let body = std::mem::take(&mut request.body);
                     let events =
-                        produce_request::decode(body, version).map_err(|why| request.decode_error(why))?;
+                        produce_request::decode(body, version).map_err(|error| request.decode_error(error))?;
                     let response = Box::pin(produce::produce(session, version, events)).await;
                     response.map(|response| request.encode_response(&response)).transpose()
                 }
                 ApiKey::ShareAcknowledge => {
-                    let asked = request.decode()?;
-                    let (response, lease_ms) = Box::pin(groups::share_acknowledge(session, asked)).await;
+                    let decoded = request.decode()?;
+                    let (response, lease_ms) = Box::pin(groups::share_acknowledge(session, decoded)).await;
                     let answer = with_lease(version, request.encode_response(&response)?, lease_ms);
-                    answer.map(Some).map_err(|why| request.encode_error(why))
+                    answer.map(Some).map_err(|error| request.encode_error(error))
                 }
                 $(ApiKey::$key => {
-                    let asked = request.decode()?;
-                    let response = Box::pin($handler(session, version, asked)).await;
+                    let decoded = request.decode()?;
+                    let response = Box::pin($handler(session, version, decoded)).await;
                     request.encode_response(&response).map(Some)
                 })+
                 _ => Err(request.decode_error(codec_error("this API is not supported"))),

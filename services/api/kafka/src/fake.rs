@@ -18,8 +18,8 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::backend::{
-    Broker, Backend, Caller, Extent, Direction, ReadResult, StreamNames, Peer, PublishRequest, PublishResult, Credentials, ViewKey, StreamView,
-    TopicRules, ReadRequest, ClusterInfo, WriterRegion,
+    Backend, Broker, Caller, ClusterInfo, Credentials, Direction, Extent, Peer, PublishRequest,
+    PublishResult, ReadRequest, ReadResult, StreamNames, StreamView, TopicRules, ViewKey, WriterRegion,
 };
 
 /// Origin of region `us`.
@@ -126,7 +126,8 @@ impl FakeBackend {
 
     /// Appends a batch to a lane of any region.
     pub fn append(&self, lane: Lane, batch: Bytes) -> Result<Offset, ApiError> {
-        let bad_batch = |error: meridian_batch::BatchError| ApiError::new(Reason::BadBatch, error.to_string());
+        let bad_batch =
+            |error: meridian_batch::BatchError| ApiError::new(Reason::BadBatch, error.to_string());
         let (batch, info) = accept(batch, &Limits::DEFAULT).map_err(bad_batch)?;
         let mut cluster = self.0.cluster.lock();
         let log =
@@ -324,7 +325,11 @@ impl Caller for FakeCaller {
 
     async fn transact(&self, request: v1::TransactionRequest) -> Result<v1::TransactionResponse, ApiError> {
         let has_handler = self.0.cluster.lock().handlers.contains_key(TRANSACT_PATH);
-        if has_handler { self.handle(TRANSACT_PATH, &request) } else { Ok(v1::TransactionResponse::default()) }
+        if has_handler {
+            self.handle(TRANSACT_PATH, &request)
+        } else {
+            Ok(v1::TransactionResponse::default())
+        }
     }
 
     async fn extents(
@@ -430,7 +435,8 @@ mod tests {
         let backend = FakeBackend::default();
         let (caller, stream) = (backend.caller(), backend.stream("orders", 1));
         let lane = Lane { stream: stream.id, partition: Partition(0), origin: LOCAL_ORIGIN };
-        let read_request = |from| ReadRequest { lane, from: Offset(from), max_bytes: 1, read_committed: false };
+        let read_request =
+            |from| ReadRequest { lane, from: Offset(from), max_bytes: 1, read_committed: false };
         let publish = |values: &[&str]| {
             let timeout = std::time::Duration::ZERO;
             caller.publish(PublishRequest {
@@ -453,7 +459,14 @@ mod tests {
         let bytes = (batch(&["a", "b"]).len() + batch(&["c"]).len()) as u64;
         assert_eq!(
             extents[0],
-            Extent { lane, start: Offset(1), end: Offset(3), stable: Offset(3), offset_at_time: Some(Offset(1)), bytes }
+            Extent {
+                lane,
+                start: Offset(1),
+                end: Offset(3),
+                stable: Offset(3),
+                offset_at_time: Some(Offset(1)),
+                bytes
+            }
         );
     }
 

@@ -152,8 +152,13 @@ impl FetchSessions {
         let active = match kind {
             FetchKind::Sessionless => None,
             FetchKind::Full => {
-                let mut active =
-                    FetchSession { id: new_id, epoch: INITIAL_EPOCH + 1, by_id, partitions: BTreeMap::new(), next_rank: 0 };
+                let mut active = FetchSession {
+                    id: new_id,
+                    epoch: INITIAL_EPOCH + 1,
+                    by_id,
+                    partitions: BTreeMap::new(),
+                    next_rank: 0,
+                };
                 // Rank all partitions before those that returned data move to the back.
                 fetches.iter().for_each(|(key, params)| active.upsert(key.clone(), *params));
                 Some(self.0.insert(active))
@@ -182,14 +187,19 @@ impl FetchSessions {
 
 /// Whether these partitions are within the limits of a session.
 fn can_cache<'a>(mut keys: impl ExactSizeIterator<Item = &'a PartitionKey>) -> bool {
-    let is_short = |key: &PartitionKey| !matches!(&key.topic, TopicRef::Name(name) if name.len() > NAME_BYTES);
+    let is_short =
+        |key: &PartitionKey| !matches!(&key.topic, TopicRef::Name(name) if name.len() > NAME_BYTES);
     keys.len() <= MAX_PARTITIONS && keys.all(is_short)
 }
 
 impl FetchSession {
     fn upsert(&mut self, key: PartitionKey, params: FetchParams) {
         let next = self.next_rank;
-        let cached = self.partitions.entry(key).or_insert(CachedPartition { params, rank: next, reported_range: None });
+        let cached = self.partitions.entry(key).or_insert(CachedPartition {
+            params,
+            rank: next,
+            reported_range: None,
+        });
         if cached.rank == next {
             self.next_rank += 1;
         }
@@ -235,7 +245,9 @@ mod tests {
     }
 
     fn session_request(session: i32, epoch: i32, partitions: &[(i32, i64)]) -> SessionRequest {
-        let fetches = partitions.iter().map(|&(partition, offset)| (partition_key("orders", partition), fetch_params(offset)));
+        let fetches = partitions
+            .iter()
+            .map(|&(partition, offset)| (partition_key("orders", partition), fetch_params(offset)));
         SessionRequest { session, epoch, fetches: fetches.collect(), ..SessionRequest::default() }
     }
 
@@ -264,13 +276,16 @@ mod tests {
         let mut sessions = open_session(&[(0, 5), (1, 5), (2, 5)]);
         let pending = sessions.start(session_request(7, 1, &[])).unwrap();
         assert_eq!(pending.fetches, session_request(0, 0, &[(0, 5), (1, 5), (2, 5)]).fetches);
-        let (id, included) = sessions.finish(pending, vec![partition_data(5, ""), partition_data(6, "e"), partition_data(5, "")], 0).unwrap();
+        let (id, included) = sessions
+            .finish(pending, vec![partition_data(5, ""), partition_data(6, "e"), partition_data(5, "")], 0)
+            .unwrap();
         assert_eq!((id, partitions(&included)), (7, vec![1]));
 
         // The partition that returned data is now served after the others.
         let pending = sessions.start(session_request(7, 2, &[(1, 6), (3, 0)])).unwrap();
         assert_eq!(pending.fetches, session_request(0, 0, &[(0, 5), (2, 5), (1, 6), (3, 0)]).fetches);
-        let responses = vec![partition_data(5, ""), partition_data(5, ""), partition_data(6, ""), partition_data(0, "")];
+        let responses =
+            vec![partition_data(5, ""), partition_data(5, ""), partition_data(6, ""), partition_data(0, "")];
         let (_, included) = sessions.finish(pending, responses, 0).unwrap();
         assert_eq!(partitions(&included), [3], "a new one is told of once");
 
@@ -316,7 +331,12 @@ mod tests {
         assert!(sessions.0.is_none());
 
         let mut sessions = open_session(&[(0, 5)]);
-        let pending = sessions.start(SessionRequest { forgotten: vec![partition_key("orders", 0)], ..session_request(7, 1, &[]) }).unwrap();
+        let pending = sessions
+            .start(SessionRequest {
+                forgotten: vec![partition_key("orders", 0)],
+                ..session_request(7, 1, &[])
+            })
+            .unwrap();
         assert!(pending.fetches.is_empty() && sessions.0.is_none());
         assert_eq!(sessions.finish(pending, Vec::new(), 9).unwrap().0, 0);
     }
@@ -327,8 +347,11 @@ mod tests {
         let long = partition_key(&"x".repeat(NAME_BYTES + 1), 0);
         for fetches in [session_request(0, 0, &many).fetches, vec![(long, fetch_params(0))]] {
             let mut sessions = FetchSessions::default();
-            let pending = sessions.start(SessionRequest { fetches: fetches.clone(), ..SessionRequest::default() }).unwrap();
-            let (id, included) = sessions.finish(pending, vec![partition_data(0, ""); fetches.len()], 7).unwrap();
+            let pending = sessions
+                .start(SessionRequest { fetches: fetches.clone(), ..SessionRequest::default() })
+                .unwrap();
+            let (id, included) =
+                sessions.finish(pending, vec![partition_data(0, ""); fetches.len()], 7).unwrap();
             assert_eq!((id, included.len()), (0, fetches.len()));
             assert!(sessions.0.is_none());
         }

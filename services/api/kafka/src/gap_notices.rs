@@ -128,8 +128,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn notice_is_single_use_per_client_and_expires() {
-        let (node, lane) =
-            (GapNotices::default(), Lane { stream: StreamId(1), partition: Partition(0), origin: LOCAL_ORIGIN });
+        let (node, lane) = (
+            GapNotices::default(),
+            Lane { stream: StreamId(1), partition: Partition(0), origin: LOCAL_ORIGIN },
+        );
         let client = |id| node.for_client(Ipv4Addr::LOCALHOST.into(), StrBytes::from_static_str(id));
         client("a").record_gap(lane, Offset(7));
         assert_eq!(

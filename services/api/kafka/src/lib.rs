@@ -6,6 +6,7 @@
 mod backend;
 mod coordinator;
 mod dispatch;
+mod error_codes;
 mod fetch;
 mod fetch_sessions;
 mod gap_notices;
@@ -15,7 +16,6 @@ mod listener;
 mod messages;
 mod produce;
 mod produce_request;
-mod error_codes;
 mod session;
 mod share_v2;
 mod topic;
@@ -27,8 +27,8 @@ mod versions;
 mod fake;
 
 pub use backend::{
-    Broker, Backend, Caller, Extent, Direction, ReadResult, StreamNames, Peer, PublishRequest, PublishResult, Credentials, ViewKey, StreamView,
-    TopicRules, ReadRequest, ClusterInfo, WriterRegion,
+    Backend, Broker, Caller, ClusterInfo, Credentials, Direction, Extent, Peer, PublishRequest,
+    PublishResult, ReadRequest, ReadResult, StreamNames, StreamView, TopicRules, ViewKey, WriterRegion,
 };
 pub use listener::{Settings, serve};
 pub use topics::topic_rules;

@@ -37,7 +37,8 @@ pub(crate) fn codec_error(reason: impl Display) -> CodecError {
 pub(crate) fn read<M: Decodable>(mut bytes: Bytes, version: i16) -> Result<M, CodecError> {
     // The decoder allocates for a list's declared length before it reads any entry. So first decode through a buffer
     // that rejects impossible lengths, then decode the validated bytes.
-    M::decode(&mut BoundedBuf { bytes: bytes.clone(), fields_left: MAX_FIELDS }, version).map_err(codec_error)?;
+    M::decode(&mut BoundedBuf { bytes: bytes.clone(), fields_left: MAX_FIELDS }, version)
+        .map_err(codec_error)?;
     M::decode(&mut bytes, version).map_err(codec_error)
 }
 
@@ -219,7 +220,7 @@ mod tests {
                 let _ = read::<CreateTopicsRequest>(bytes.clone(), version);
                 let _ = read::<JoinGroupRequest>(bytes.clone(), version);
                 let _ = read::<MetadataRequest>(bytes.clone(), version);
-                let _ = crate::produce_request::read(bytes.clone(), version);
+                let _ = crate::produce_request::decode(bytes.clone(), version);
             }
         }
     }

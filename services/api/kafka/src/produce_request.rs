@@ -19,14 +19,15 @@ const MAX_ENTRIES: u32 = 100_000;
 ///
 /// # Errors
 /// If the request is malformed or its version is unsupported.
-pub(crate) fn read(bytes: Bytes, version: i16) -> Result<ProduceRequest, CodecError> {
+pub(crate) fn decode(bytes: Bytes, version: i16) -> Result<ProduceRequest, CodecError> {
     if !(3..=12).contains(&version) {
         return Err(codec_error(
             "this Produce version uses the Kafka 0.10 message format, which is not supported; use a \
              client for Kafka 0.11 or later",
         ));
     }
-    let mut reader = FieldReader { bytes, is_flexible: version >= FIRST_FLEXIBLE_VERSION, entries_left: MAX_ENTRIES };
+    let mut reader =
+        FieldReader { bytes, is_flexible: version >= FIRST_FLEXIBLE_VERSION, entries_left: MAX_ENTRIES };
     let transactional_id = reader.string()?.map(TransactionalId::from);
     let acks = reader.bytes.try_get_i16()?;
     let timeout_ms = reader.bytes.try_get_i32()?;
@@ -107,7 +108,10 @@ impl FieldReader {
     }
 
     /// Reads a list, allocating as entries are decoded rather than for the declared length.
-    fn list<T>(&mut self, read_entry: impl Fn(&mut Self) -> Result<T, CodecError>) -> Result<Vec<T>, CodecError> {
+    fn list<T>(
+        &mut self,
+        read_entry: impl Fn(&mut Self) -> Result<T, CodecError>,
+    ) -> Result<Vec<T>, CodecError> {
         let mut list = Vec::new();
         for _ in 0..self.length()?.unwrap_or_default() {
             self.entries_left = self.entries_left.checked_sub(1).ok_or_else(|| {
@@ -162,7 +166,7 @@ mod tests {
             request(0).with_transactional_id(Some(TransactionalId(StrBytes::from_static_str("t"))));
         for request in [request(0), request(1), request(200), transactional] {
             for version in 3..=12 {
-                assert_eq!(read(encode(&request, version), version).unwrap(), request, "version {version}");
+                assert_eq!(decode(encode(&request, version), version).unwrap(), request, "version {version}");
             }
         }
     }
@@ -172,7 +176,10 @@ mod tests {
         for version in [3, 9] {
             let bytes = encode(&request(2), version);
             for length in 0..bytes.len() {
-                assert!(read(bytes.slice(..length), version).is_err(), "{length} bytes of version {version}");
+                assert!(
+                    decode(bytes.slice(..length), version).is_err(),
+                    "{length} bytes of version {version}"
+                );
             }
         }
     }
@@ -181,11 +188,11 @@ mod tests {
     fn rejects_too_many_entries() {
         let topics = vec![TopicProduceData::default(); MAX_ENTRIES as usize + 1];
         let request = ProduceRequest::default().with_topic_data(topics);
-        assert!(read(encode(&request, 9), 9).unwrap_err().to_string().contains("several requests"));
+        assert!(decode(encode(&request, 9), 9).unwrap_err().to_string().contains("several requests"));
     }
 
     #[test]
     fn reports_legacy_format() {
-        assert!(read(Bytes::new(), 2).unwrap_err().to_string().contains("Kafka 0.11"));
+        assert!(decode(Bytes::new(), 2).unwrap_err().to_string().contains("Kafka 0.11"));
     }
 }

@@ -33,7 +33,16 @@ impl<C: Caller> Session<C> {
     pub fn new(caller: C, address: IpAddr, groups: Arc<GroupRegistry<C>>) -> Self {
         let (client_id, fetch_sessions, guards) = (StrBytes::new(), Arc::default(), Mutex::default());
         let share_sessions = Arc::new(ConnectionSessions::new(groups.shares.clone()));
-        Self { caller, client_id, address, fetch_sessions, share_sessions, groups, gap_notices: GapNotices::default(), guards }
+        Self {
+            caller,
+            client_id,
+            address,
+            fetch_sessions,
+            share_sessions,
+            groups,
+            gap_notices: GapNotices::default(),
+            guards,
+        }
     }
 
     /// Shares gap notices with the node's other connections.

@@ -34,7 +34,8 @@ impl DiskSamples {
         if self.last.replace((disk, event_bytes)).is_some() {
             self.free_history.push_back((now, disk.free));
         }
-        while self.free_history.front().is_some_and(|(at, _)| now.0.saturating_sub(at.0) > FORECAST_WINDOW_MS) {
+        while self.free_history.front().is_some_and(|(at, _)| now.0.saturating_sub(at.0) > FORECAST_WINDOW_MS)
+        {
             self.free_history.pop_front();
         }
     }
@@ -74,12 +75,20 @@ mod tests {
 
     #[test]
     fn extrapolates_time_until_full() {
-        assert_eq!(ms_until_full(samples(&[(0, 100), (3, 98), (5, 90)])), Some(45 * 60_000), "10 GiB in 5 minutes");
+        assert_eq!(
+            ms_until_full(samples(&[(0, 100), (3, 98), (5, 90)])),
+            Some(45 * 60_000),
+            "10 GiB in 5 minutes"
+        );
         assert_eq!(ms_until_full(samples(&[(0, 90), (5, 90)])), None, "it does not grow");
         assert_eq!(ms_until_full(samples(&[(0, 90), (5, 95)])), None, "something was deleted");
         assert_eq!(ms_until_full(samples(&[(0, 10), (5, 0)])), Some(0));
         assert_eq!(ms_until_full(samples(&[(5, 90)])), None);
-        assert_eq!(ms_until_full([(Timestamp(0), GIB), (Timestamp(59_999), 0)].into_iter()), None, "a moment");
+        assert_eq!(
+            ms_until_full([(Timestamp(0), GIB), (Timestamp(59_999), 0)].into_iter()),
+            None,
+            "a moment"
+        );
     }
 
     #[test]

@@ -184,7 +184,10 @@ mod tests {
         history.record(SAMPLE_INTERVAL_MS, &report);
         history.attach_after(0, &mut report);
         assert_eq!(report.region.unwrap().history[0].at_risk_events, None);
-        assert_eq!((report.inbound[0].history[0].events, report.inbound[0].history[0].oldest_ms), (None, None));
+        assert_eq!(
+            (report.inbound[0].history[0].events, report.inbound[0].history[0].oldest_ms),
+            (None, None)
+        );
         assert_eq!(history.backlogs("eu").count(), 0);
     }
 

@@ -29,7 +29,8 @@ impl IngestSamples {
         let (mut events, mut bytes) = (0, 0);
         for shard in shards {
             // A shard that is absent from the older sample started empty.
-            let [before, after] = [before, after].map(|sample| sample.get(&shard).copied().unwrap_or_default());
+            let [before, after] =
+                [before, after].map(|sample| sample.get(&shard).copied().unwrap_or_default());
             events += after.events.saturating_sub(before.events);
             bytes += after.bytes.saturating_sub(before.bytes);
         }
@@ -76,7 +77,8 @@ mod tests {
         let totals = |events| Totals { events, bytes: 100 * events };
         for second in 0..60 {
             // 50 events per second for the first 40 seconds.
-            let shard_totals = BTreeMap::from([(shard(0), totals(50 * second.min(40))), (shard(1), totals(7))]);
+            let shard_totals =
+                BTreeMap::from([(shard(0), totals(50 * second.min(40))), (shard(1), totals(7))]);
             samples.record(Timestamp(second * 1_000), shard_totals);
             let rate = samples.rate([shard(0), shard(1)]);
             let expected = match second {
@@ -103,8 +105,15 @@ mod tests {
         };
         let us_rate = |nodes: &[(Node, Option<NodeWord>)]| Some(sum_ingest_rates(nodes)?["us"].events);
         let (live, dead) = (node(Some(true)), node(Some(false)));
-        assert_eq!(us_rate(&[(live.clone(), status_with_rate(3.0)), (live.clone(), status_with_rate(4.0))]), Some(7.0));
-        assert_eq!(us_rate(&[(live.clone(), status_with_rate(3.0)), (dead, None)]), Some(3.0), "others lead what it led");
+        assert_eq!(
+            us_rate(&[(live.clone(), status_with_rate(3.0)), (live.clone(), status_with_rate(4.0))]),
+            Some(7.0)
+        );
+        assert_eq!(
+            us_rate(&[(live.clone(), status_with_rate(3.0)), (dead, None)]),
+            Some(3.0),
+            "others lead what it led"
+        );
         for unreported in [live.clone(), node(None)] {
             assert_eq!(us_rate(&[(live.clone(), status_with_rate(3.0)), (unreported, None)]), None);
         }

@@ -2,22 +2,22 @@
 //!
 //! Stale data is marked as such and unknown data is omitted. This module makes no calls and reads no clock.
 
-mod ingest_rate;
 mod disk;
-mod status_cache;
 mod history;
+mod ingest_rate;
 mod links;
 mod region_status;
 mod stalls;
+mod status_cache;
 mod view;
 
-pub use ingest_rate::{IngestSamples, sum_ingest_rates};
 pub use disk::DiskSamples;
 pub use disk::DiskUsage;
-pub use status_cache::{RegionStatusCache, StatusQuery};
-pub use history::{RegionHistory, SAMPLE_INTERVAL_MS, HISTORY_RETENTION_MS};
+pub use history::{HISTORY_RETENTION_MS, RegionHistory, SAMPLE_INTERVAL_MS};
+pub use ingest_rate::{IngestSamples, sum_ingest_rates};
 pub use links::merge_links;
-pub use links::{merge_lag_reports, is_backlog_known};
+pub use links::{is_backlog_known, merge_lag_reports};
 pub use region_status::RegionStatusParts;
 pub use stalls::{STALLED_AFTER, StallTracker, review_skip};
+pub use status_cache::{RegionStatusCache, StatusQuery};
 pub use view::{RegionReport, build_overview};

@@ -20,11 +20,13 @@ pub fn merge_lag_reports(report: Vec<Result<GetLagResponse, String>>) -> Result<
             (Ok(report), None) => merged = Some(report),
             (Ok(report), Some(merged)) => {
                 // Prefer the at-risk figures of the node that reaches the most shards.
-                let unknown_shards = |report: &GetLagResponse| report.at_risk.unwrap_or_default().unknown_shards;
+                let unknown_shards =
+                    |report: &GetLagResponse| report.at_risk.unwrap_or_default().unknown_shards;
                 if unknown_shards(&report) < unknown_shards(merged) {
                     (merged.outbound, merged.at_risk) = (report.outbound, report.at_risk);
                 }
-                merged.inbound = merge_links(std::mem::take(&mut merged.inbound).into_iter().chain(report.inbound));
+                merged.inbound =
+                    merge_links(std::mem::take(&mut merged.inbound).into_iter().chain(report.inbound));
             }
         }
     }
@@ -136,7 +138,8 @@ mod tests {
 
     #[test]
     fn merges_reports_of_a_regions_nodes() {
-        let report = |events| GetLagResponse { inbound: vec![link("eu", "us", events)], ..Default::default() };
+        let report =
+            |events| GetLagResponse { inbound: vec![link("eu", "us", events)], ..Default::default() };
         let mut stalled = report(2);
         stalled.inbound[0].state = link::State::Stalled.into();
         let merged = merge_lag_reports(vec![Ok(report(1)), Err("no answer".into()), Ok(stalled)]).unwrap();
@@ -159,7 +162,10 @@ mod tests {
         let known = link("eu", "us", 7);
         let unknown = Link { known: Some(false), ..known.clone() };
         assert!(is_backlog_known(&known) && !is_backlog_known(&unknown));
-        assert!(!is_backlog_known(&merge_links([known.clone(), unknown])[0]), "one node of several is enough");
+        assert!(
+            !is_backlog_known(&merge_links([known.clone(), unknown])[0]),
+            "one node of several is enough"
+        );
         let old = Link { known: None, ..known };
         assert!(is_backlog_known(&old), "version 0.1.0 does not say");
         assert!(!is_backlog_known(&Link { relay: "ap".into(), ..old.clone() }));

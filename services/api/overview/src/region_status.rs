@@ -7,7 +7,7 @@ use meridian_wire::v1::{
 };
 
 use super::history::RegionHistory;
-use super::links::{ms_until_caught_up, is_behind, is_backlog_known, link_state};
+use super::links::{is_backlog_known, is_behind, link_state, ms_until_caught_up};
 
 /// The data gathered from a region's nodes.
 #[derive(Clone, Debug, Default)]

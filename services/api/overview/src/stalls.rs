@@ -66,13 +66,21 @@ fn elapsed(since: Timestamp, now: Timestamp) -> Duration {
 
 /// Returns the change that a skipped transaction's record needs, if any. `outcome` is `None` once its events are no
 /// longer stored.
-pub fn review_skip(skip: Skip, outcome: Option<TransactionStatus>, has_writer: bool, now: Timestamp) -> Option<ChangeMembers> {
-    let forget_after =
-        |at: Timestamp| (now.0.saturating_sub(at.0) >= SKIP_RETENTION_MS).then_some(ChangeMembers::RemoveSkip(skip));
+pub fn review_skip(
+    skip: Skip,
+    outcome: Option<TransactionStatus>,
+    has_writer: bool,
+    now: Timestamp,
+) -> Option<ChangeMembers> {
+    let forget_after = |at: Timestamp| {
+        (now.0.saturating_sub(at.0) >= SKIP_RETENTION_MS).then_some(ChangeMembers::RemoveSkip(skip))
+    };
     match (skip.committed_at, outcome) {
         (Some(at), _) => forget_after(at),
         (None, None | Some(TransactionStatus::Aborted)) => Some(ChangeMembers::RemoveSkip(skip)),
-        (None, Some(TransactionStatus::Committed)) => Some(ChangeMembers::PutSkip(Skip { committed_at: Some(now), ..skip })),
+        (None, Some(TransactionStatus::Committed)) => {
+            Some(ChangeMembers::PutSkip(Skip { committed_at: Some(now), ..skip }))
+        }
         (None, Some(TransactionStatus::Open)) if has_writer => None,
         (None, Some(TransactionStatus::Open | TransactionStatus::Unknown)) => forget_after(skip.skipped_at),
     }
@@ -119,13 +127,20 @@ mod tests {
         };
         let (soon, late) = (Timestamp(1000), Timestamp(1000 + SKIP_RETENTION_MS));
         let forget = Some(ChangeMembers::RemoveSkip(skip));
-        assert_eq!(review_skip(skip, Some(TransactionStatus::Open), true, late), None, "readers would wait again");
+        assert_eq!(
+            review_skip(skip, Some(TransactionStatus::Open), true, late),
+            None,
+            "readers would wait again"
+        );
         assert_eq!(review_skip(skip, Some(TransactionStatus::Open), false, soon), None);
         assert_eq!(review_skip(skip, Some(TransactionStatus::Open), false, late), forget);
         assert_eq!(review_skip(skip, Some(TransactionStatus::Aborted), true, soon), forget);
         assert_eq!(review_skip(skip, None, true, soon), forget);
         let committed = Skip { committed_at: Some(soon), ..skip };
-        assert_eq!(review_skip(skip, Some(TransactionStatus::Committed), true, soon), Some(ChangeMembers::PutSkip(committed)));
+        assert_eq!(
+            review_skip(skip, Some(TransactionStatus::Committed), true, soon),
+            Some(ChangeMembers::PutSkip(committed))
+        );
         assert_eq!(review_skip(committed, None, true, soon), None);
         assert_eq!(review_skip(committed, None, true, late), Some(ChangeMembers::RemoveSkip(committed)));
     }

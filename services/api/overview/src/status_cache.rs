@@ -36,11 +36,14 @@ impl RegionStatusCache {
     /// Returns the query that the caller must now send, or `None` if one is in flight or was sent recently.
     pub fn start_query(&mut self, now: Timestamp) -> Option<StatusQuery> {
         let elapsed_ms = self.queried_at.map(|queried_at| now.0.saturating_sub(queried_at.0));
-        if elapsed_ms.is_some_and(|elapsed_ms| elapsed_ms < if self.is_in_flight { QUERY_TIMEOUT_MS } else { QUERY_INTERVAL_MS }) {
+        if elapsed_ms.is_some_and(|elapsed_ms| {
+            elapsed_ms < if self.is_in_flight { QUERY_TIMEOUT_MS } else { QUERY_INTERVAL_MS }
+        }) {
             return None;
         }
         (self.queried_at, self.is_in_flight) = (Some(now), true);
-        let last_responder = self.last_status.as_ref().map(|(_, status)| NodeId(status.node)).filter(|node| node.0 > 0);
+        let last_responder =
+            self.last_status.as_ref().map(|(_, status)| NodeId(status.node)).filter(|node| node.0 > 0);
         Some(StatusQuery { since_ms: self.history.last_ms(), last_responder })
     }
 
@@ -112,7 +115,11 @@ mod tests {
         assert_eq!(cache.start_query(T(5_200)), Some(next), "and not what is known already");
         cache.finish_query(T(5_300), Ok(status(80)));
         assert_eq!((cache.start_query(T(6_199)), cache.start_query(T(6_200)).is_some()), (None, true));
-        assert_eq!((cache.start_query(T(16_199)), cache.start_query(T(16_200)).is_some()), (None, true), "whoever asked is gone");
+        assert_eq!(
+            (cache.start_query(T(16_199)), cache.start_query(T(16_200)).is_some()),
+            (None, true),
+            "whoever asked is gone"
+        );
     }
 
     #[test]

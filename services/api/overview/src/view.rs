@@ -167,7 +167,8 @@ mod tests {
         let states = |ap_from_eu: Link| {
             let us = lag(vec![through("ap", live_link("eu", "us", 0))]);
             let ap = lag(vec![ap_from_eu]);
-            let all = [report("us", Some(us), ""), report("ap", Some(ap), ""), report("eu", None, "no answer")];
+            let all =
+                [report("us", Some(us), ""), report("ap", Some(ap), ""), report("eu", None, "no answer")];
             let state = |link: WorldLink| (link.origin == "eu").then(|| link.state());
             build_overview(&all).1.into_iter().filter_map(state).collect::<Vec<_>>()
         };

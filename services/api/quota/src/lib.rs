@@ -7,5 +7,5 @@ mod rate;
 mod share;
 
 pub use connection_limit::{ConnectionLimiter, ConnectionPermit, node_connection_limit};
-pub use rate::{UsageMark, RateExceeded, RefillClock, RateCounter};
-pub use share::{BURST_WINDOW, RateShare, REPORT_INTERVAL, REPORT_TTL};
+pub use rate::{RateCounter, RateExceeded, RefillClock, UsageMark};
+pub use share::{BURST_WINDOW, REPORT_INTERVAL, REPORT_TTL, RateShare};

@@ -9,8 +9,8 @@ use meridian_storage::FrameKind;
 use meridian_types::{RegionName, Seq, ShardId, Timestamp};
 use meridian_wire::{ApiError, v1};
 
-use crate::loss::{Missing, potential_loss};
 use crate::local_replicas::run_blocking;
+use crate::loss::{Missing, potential_loss};
 use crate::reads::Reads;
 
 /// Size and maximum number of the reads that search for a shard's next event.
@@ -37,12 +37,17 @@ pub fn read_at_risk(reads: &Reads, shards: &[ShardId]) -> RiskReport {
     for shard in shards.iter().filter_map(|shard| reads.host().get(*shard)) {
         reads.shard_ages().observe(&shard);
         let frame_ages = reads.shard_ages().get(shard.id);
-        let ages =
-            EventAges { reader: reads.host().reader(), shard: shard.id, frame_ages, now: reads.shard_ages().now() };
+        let ages = EventAges {
+            reader: reads.host().reader(),
+            shard: shard.id,
+            frame_ages,
+            now: reads.shard_ages().now(),
+        };
         let local_totals = shard.progress().totals;
         let reported_marks = reads.durable_board().for_shard(shard.id);
-        let mark =
-            |name: &&RegionName| reported_marks.iter().find(|(region, _)| region == *name).map(|(_, mark)| *mark);
+        let mark = |name: &&RegionName| {
+            reported_marks.iter().find(|(region, _)| region == *name).map(|(_, mark)| *mark)
+        };
         let marks: Vec<Option<DurableMark>> = others.iter().map(mark).collect();
         for (index, mark) in marks.iter().enumerate() {
             let missing = Missing::beyond(mark.unwrap_or_default(), local_totals);

@@ -83,7 +83,11 @@ impl Reads {
     }
 
     /// Returns the extents of the shards that this node is confirmed to lead, and the remaining shards.
-    pub async fn local_confirmed_extents(&self, stream: StreamId, shards: &[ShardId]) -> Result<ConfirmedExtents, ApiError> {
+    pub async fn local_confirmed_extents(
+        &self,
+        stream: StreamId,
+        shards: &[ShardId],
+    ) -> Result<ConfirmedExtents, ApiError> {
         let confirmed = join_all(shards.iter().map(|&shard| self.confirm_leadership(shard))).await;
         let (mut led, mut others) = (Vec::new(), BTreeSet::new());
         for (&shard, is_leader) in shards.iter().zip(confirmed) {
@@ -93,8 +97,7 @@ impl Reads {
                 others.insert(shard);
             }
         }
-        let extents =
-            if led.is_empty() { Vec::new() } else { self.local_extents(stream, led, None).await? };
+        let extents = if led.is_empty() { Vec::new() } else { self.local_extents(stream, led, None).await? };
         Ok((extents, others))
     }
 
@@ -115,6 +118,10 @@ impl Reads {
         let state = self.catalog().state();
         let Some(row) = state.region(shard.origin.region) else { return Seq::ZERO };
         let past_shards = row.recovery_targets(ShardId { origin: row.origin(), ..shard });
-        past_shards.into_iter().find(|(past, _)| *past == shard).map(|(_, surviving)| surviving).unwrap_or_default()
+        past_shards
+            .into_iter()
+            .find(|(past, _)| *past == shard)
+            .map(|(_, surviving)| surviving)
+            .unwrap_or_default()
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use meridian_batch::{MaybeTraces, Traces};
 use meridian_metadata::{CatalogHandle, PeerChannels};
-use meridian_mirror::{DurableMarks, Links, RegionPeers as _, NodeIdentity};
+use meridian_mirror::{DurableMarks, Links, NodeIdentity, RegionPeers as _};
 use meridian_region::Region;
 use meridian_shard::ShardHost;
 use meridian_transport::metrics::{Metrics, NodeLabel};

@@ -79,6 +79,10 @@ mod tests {
         tokio::time::timeout(2 * REPORT_INTERVAL, wait).await.unwrap_err();
         assert_eq!(progress.take_update(), Some(DigestTotals { events: 7, bytes: 70 }));
         progress.set_progress(first, DigestTotals::default());
-        assert_eq!(progress.take_update(), Some(DigestTotals { events: 4, bytes: 40 }), "it begins anew elsewhere");
+        assert_eq!(
+            progress.take_update(),
+            Some(DigestTotals { events: 4, bytes: 40 }),
+            "it begins anew elsewhere"
+        );
     }
 }

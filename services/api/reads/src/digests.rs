@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_shard::{MAX_LANES_PER_PASS, DigestPriority, LaneDigest, LaneRange, ReadError};
+use meridian_shard::{DigestPriority, LaneDigest, LaneRange, MAX_LANES_PER_PASS, ReadError};
 use meridian_types::{Lane, NodeId, Offset, ShardId};
 use meridian_wire::v1::range_digest::Outcome;
 use meridian_wire::{ApiError, Reason, v1};
 
 use crate::digest_progress::DigestProgress;
-use crate::gather::{Gathered, GATHER_TIMEOUT};
+use crate::gather::{GATHER_TIMEOUT, Gathered};
 use crate::local_replicas::read_error;
 use crate::reads::Reads;
 
@@ -68,7 +68,8 @@ impl Reads {
         progress: &Arc<DigestProgress>,
     ) -> Result<Vec<Outcome>, ApiError> {
         let lanes = ranges.len().min(MAX_LANES_PER_PASS) as u64;
-        let permit = progress.keep_alive_during(self.digest_budget().acquire(CALL_BYTES + lanes * LANE_BYTES)).await;
+        let permit =
+            progress.keep_alive_during(self.digest_budget().acquire(CALL_BYTES + lanes * LANE_BYTES)).await;
         let (part, shared_progress) = (progress.add_part(), progress.clone());
         let on_progress = move |digested| {
             // The permit is held until reading ends, which may outlive this call.
@@ -92,13 +93,15 @@ impl Reads {
         ranges: &[LaneRange],
         progress: &Arc<DigestProgress>,
     ) -> Result<Vec<v1::RangeDigest>, ApiError> {
-        let is_served =
-            |range: &LaneRange| self.shard_of(range.lane).is_some_and(|shard| self.region().serves_reads(shard));
+        let is_served = |range: &LaneRange| {
+            self.shard_of(range.lane).is_some_and(|shard| self.region().serves_reads(shard))
+        };
         let (local, unserved): (Vec<usize>, Vec<usize>) =
             (0..ranges.len()).partition(|&index| is_served(&ranges[index]));
         let local_ranges = local.iter().map(|&index| ranges[index]).collect();
         let outcomes = local.into_iter().zip(self.local_digests(local_ranges, progress).await?);
-        let not_served = |index| (index, Outcome::Unreachable("this node does not serve the lane".to_owned()));
+        let not_served =
+            |index| (index, Outcome::Unreachable("this node does not serve the lane".to_owned()));
         Ok(to_range_digests(outcomes.chain(unserved.into_iter().map(not_served))))
     }
 

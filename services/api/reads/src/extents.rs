@@ -5,7 +5,7 @@ use std::time::Duration;
 use meridian_types::{Lane, Offset, ShardId, StreamId, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
 
-use crate::gather::{Gathered, GATHER_TIMEOUT, unserved_shards};
+use crate::gather::{GATHER_TIMEOUT, Gathered, unserved_shards};
 use crate::peers::PeerError;
 use crate::reads::Reads;
 
@@ -37,7 +37,11 @@ impl Reads {
     /// Returns the offset before which readers do not wait for open transactions, because they were skipped or their
     /// origin no longer exists.
     pub fn skipped_before(&self, lane: Lane) -> Offset {
-        if self.has_live_origin(lane) { self.region().placement().skipped_before(lane) } else { Offset(u64::MAX) }
+        if self.has_live_origin(lane) {
+            self.region().placement().skipped_before(lane)
+        } else {
+            Offset(u64::MAX)
+        }
     }
 
     /// Returns whether a lane's origin can still write to it: its region was neither restored nor removed.
@@ -57,7 +61,8 @@ impl Reads {
         shards: impl IntoIterator<Item = ShardId>,
         time: Option<Timestamp>,
     ) -> Result<Vec<Extent>, ApiError> {
-        let Gathered { parts, missing } = self.reachable_extents(stream, shards, time, GATHER_TIMEOUT).await?;
+        let Gathered { parts, missing } =
+            self.reachable_extents(stream, shards, time, GATHER_TIMEOUT).await?;
         if let Some(&shard) = missing.first() {
             return Err(self.shard_unreachable(shard));
         }
@@ -80,7 +85,10 @@ impl Reads {
         let local = |shards| self.local_extents(stream, shards, time);
         let remote = |node, shards: Vec<ShardId>| async move {
             let response = self.peers().extents(node, stream, &shards, time.map(|time| time.0)).await?;
-            Ok((extents_from_wire(&response).map_err(PeerError::Rejected)?, unserved_shards(&response.not_here)))
+            Ok((
+                extents_from_wire(&response).map_err(PeerError::Rejected)?,
+                unserved_shards(&response.not_here),
+            ))
         };
         self.gather(shards, timeout, local, remote).await
     }

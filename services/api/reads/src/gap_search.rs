@@ -3,8 +3,8 @@
 use meridian_storage::index::TransactionStatus;
 use meridian_types::{Offset, RegionName};
 
-use crate::remote_ranges::RemoteRange;
 use crate::lane_read::LaneBatch;
+use crate::remote_ranges::RemoteRange;
 
 /// How a reader treats transactions and gaps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,7 +35,8 @@ pub(crate) fn split_at_gap(
     lane_end: Offset,
     mode: ReadMode,
 ) -> Option<LocalGap> {
-    let is_unknown = |batch: &LaneBatch| mode != ReadMode::Uncommitted && batch.fate == TransactionStatus::Unknown;
+    let is_unknown =
+        |batch: &LaneBatch| mode != ReadMode::Uncommitted && batch.fate == TransactionStatus::Unknown;
     batches.retain(|batch| batch.next() > from);
     let is_break =
         |pair: &[LaneBatch]| pair[1].base > pair[0].next() || (is_unknown(&pair[1]) && !is_unknown(&pair[0]));
@@ -94,8 +95,9 @@ impl GapSearch {
             self.resume_at = self.resume_at.min(remote_gap.next);
             return false;
         }
-        let is_usable =
-            |batch: &&LaneBatch| batch.base < self.gap.next && !(needs_outcome && batch.fate == TransactionStatus::Open);
+        let is_usable = |batch: &&LaneBatch| {
+            batch.base < self.gap.next && !(needs_outcome && batch.fate == TransactionStatus::Open)
+        };
         let usable = batches.iter().take_while(is_usable).count();
         batches.truncate(usable);
         usable > 0

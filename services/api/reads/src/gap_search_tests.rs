@@ -10,8 +10,11 @@ const MODES: [ReadMode; 3] = [ReadMode::Uncommitted, ReadMode::Committed, ReadMo
 
 /// Builds batches of five events from their base offsets and outcomes.
 fn batches(stored: &[(u64, TransactionStatus)]) -> Vec<LaneBatch> {
-    let batch =
-        |&(base, fate): &(u64, TransactionStatus)| LaneBatch { events: 5, fate, ..LaneBatch::gap_before(Offset(base)) };
+    let batch = |&(base, fate): &(u64, TransactionStatus)| LaneBatch {
+        events: 5,
+        fate,
+        ..LaneBatch::gap_before(Offset(base))
+    };
     stored.iter().map(batch).collect()
 }
 

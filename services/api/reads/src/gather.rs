@@ -93,7 +93,9 @@ impl Reads {
             }
             let local_part = by_source.remove(&ReadSource::Local);
             missing.retain(|shard| !local_part.as_ref().is_some_and(|local_part| local_part.contains(shard)));
-            let local_part = async { if let Some(local_part) = local_part { local(local_part).await.map(Some) } else { Ok(None) } };
+            let local_part = async {
+                if let Some(local_part) = local_part { local(local_part).await.map(Some) } else { Ok(None) }
+            };
             let others = by_source.into_iter().filter_map(|(source, shards)| match source {
                 ReadSource::Peer(node) => Some((node, shards)),
                 ReadSource::Local | ReadSource::Unavailable => None,

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use meridian_batch::{BatchError, BatchView, outside_transaction};
 use meridian_storage::index::TransactionStatus;
 use meridian_types::{Lane, Offset};
-use meridian_wire::v1::read_lane_response::Fate as Told;
+use meridian_wire::v1::read_lane_response::Fate as WireStatus;
 use meridian_wire::{ApiError, Reason};
 
 use meridian_transport::byte_budget::{ByteBudget, BytePermit};
@@ -32,7 +32,8 @@ impl LaneBatch {
 
     /// Returns whether read-committed readers skip this batch, because it is a marker or was aborted.
     pub fn is_hidden(&self) -> bool {
-        self.fate == TransactionStatus::Aborted || BatchView::new(&self.batch).is_ok_and(|view| view.is_control())
+        self.fate == TransactionStatus::Aborted
+            || BatchView::new(&self.batch).is_ok_and(|view| view.is_control())
     }
 }
 
@@ -50,29 +51,33 @@ pub fn committed_view((batches, mut end): (Vec<LaneBatch>, Offset)) -> (Vec<Lane
                 end = batch.base;
                 break;
             }
-            TransactionStatus::Unknown => LaneBatch { fate: TransactionStatus::Unknown, ..LaneBatch::gap_before(batch.next()) },
+            TransactionStatus::Unknown => {
+                LaneBatch { fate: TransactionStatus::Unknown, ..LaneBatch::gap_before(batch.next()) }
+            }
             _ if batch.is_hidden() => batch,
-            TransactionStatus::Committed | TransactionStatus::Aborted => LaneBatch { batch: outside_transaction(batch.batch), ..batch },
+            TransactionStatus::Committed | TransactionStatus::Aborted => {
+                LaneBatch { batch: outside_transaction(batch.batch), ..batch }
+            }
         });
     }
     (visible, end)
 }
 
-pub fn fate_to_wire(fate: TransactionStatus) -> Told {
+pub fn fate_to_wire(fate: TransactionStatus) -> WireStatus {
     match fate {
-        TransactionStatus::Committed => Told::Unspecified,
-        TransactionStatus::Open => Told::Open,
-        TransactionStatus::Aborted => Told::Aborted,
-        TransactionStatus::Unknown => Told::Unknown,
+        TransactionStatus::Committed => WireStatus::Unspecified,
+        TransactionStatus::Open => WireStatus::Open,
+        TransactionStatus::Aborted => WireStatus::Aborted,
+        TransactionStatus::Unknown => WireStatus::Unknown,
     }
 }
 
-pub(crate) fn fate_from_wire(wire: Told) -> TransactionStatus {
+pub(crate) fn fate_from_wire(wire: WireStatus) -> TransactionStatus {
     match wire {
-        Told::Unspecified => TransactionStatus::Committed,
-        Told::Open => TransactionStatus::Open,
-        Told::Aborted => TransactionStatus::Aborted,
-        Told::Unknown => TransactionStatus::Unknown,
+        WireStatus::Unspecified => TransactionStatus::Committed,
+        WireStatus::Open => TransactionStatus::Open,
+        WireStatus::Aborted => TransactionStatus::Aborted,
+        WireStatus::Unknown => TransactionStatus::Unknown,
     }
 }
 

@@ -12,13 +12,13 @@ use meridian_types::{Lane, Offset, StreamId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::routed_read::read_in_region;
-use crate::remote_ranges::RemoteRanges;
 use crate::gap_search::{Fallback, GapSearch, LocalGap, ReadMode, split_at_gap};
 use crate::lane_read::{LaneBatch, LaneRead, read_with_permit};
 use crate::peers::PeerError;
 use crate::read_source::ReadSource;
 use crate::reads::Reads;
+use crate::remote_ranges::RemoteRanges;
+use crate::routed_read::read_in_region;
 
 /// How long other regions' offset ranges are reused, so that a read of many lanes queries them once.
 const REMOTE_RANGES_TTL: Duration = Duration::from_secs(5);

@@ -3,31 +3,31 @@
 //! A read from another node is never forwarded to a third: two nodes with different views of placement would forward it
 //! in a loop.
 
-pub mod routed_read;
 pub mod backlog;
 pub mod confirmed_ends;
 pub mod context;
 pub mod digest_progress;
 pub mod digests;
-pub mod remote_ranges;
 pub mod erased_arc;
 pub mod extents;
 pub mod gap_search;
 pub mod gather;
-pub mod state_rows;
 pub mod lane_index;
 pub mod lane_read;
 pub mod lane_reader;
 pub mod lane_watch;
+pub mod local_replicas;
 mod loss;
+pub mod node_info;
 pub mod node_report;
 pub mod origin_ends;
 pub mod origin_ends_cache;
-pub mod local_replicas;
+pub mod overview_state;
 pub mod peers;
 pub mod read_source;
 pub mod reads;
+pub mod remote_ranges;
+pub mod routed_read;
 pub mod shard_ages;
+pub mod state_rows;
 pub mod unreachable_nodes;
-pub mod node_info;
-pub mod overview_state;

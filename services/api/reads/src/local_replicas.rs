@@ -37,7 +37,14 @@ impl Reads {
                 let offset_at_time = offset_at_time.unwrap_or(state.end);
                 let bytes = state.bytes.saturating_sub(state.dropped_bytes);
                 let stable = reads.stable_offset(lane, reader.last_stable_offset(lane, &state)?, state.end);
-                extents.push(Extent { lane, start: state.start, end: state.end, bytes, time_offset: offset_at_time, stable });
+                extents.push(Extent {
+                    lane,
+                    start: state.start,
+                    end: state.end,
+                    bytes,
+                    time_offset: offset_at_time,
+                    stable,
+                });
             }
             Ok(extents)
         })
@@ -81,8 +88,12 @@ impl Reads {
         let (Some(first), Some(last)) = (batches.first(), batches.last()) else { return Ok(()) };
         let (reader, from, to) = (self.host().reader(), first.base, last.next());
         // Read the lane's start offset last, because dropping events also drops their transaction index rows.
-        let lookup =
-            move || Ok((reader.transaction_outcomes(lane, from, to)?, reader.lane(lane)?.map_or(to, |state| state.start)));
+        let lookup = move || {
+            Ok((
+                reader.transaction_outcomes(lane, from, to)?,
+                reader.lane(lane)?.map_or(to, |state| state.start),
+            ))
+        };
         let (outcomes, start) = run_blocking(lookup).await?;
         let skipped_before = self.skipped_before(lane);
         for batch in batches {

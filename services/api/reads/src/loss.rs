@@ -29,7 +29,11 @@ impl Missing {
 ///
 /// `marks` has each other region's mark, if it sent one. `initial_end` is the log's end when this node started to
 /// receive marks, or `None` if its replica is still incomplete.
-pub(crate) fn potential_loss(local: Totals, initial_end: Option<Seq>, marks: &[Option<DurableMark>]) -> Option<Missing> {
+pub(crate) fn potential_loss(
+    local: Totals,
+    initial_end: Option<Seq>,
+    marks: &[Option<DurableMark>],
+) -> Option<Missing> {
     let furthest = marks.iter().flatten().max_by_key(|mark| mark.seq).copied().unwrap_or_default();
     let missing = Missing::beyond(furthest, local);
     let all_reported = marks.iter().all(Option::is_some);

@@ -76,7 +76,10 @@ impl Reads {
                 Some((node, Some(response))) => {
                     if let Ok(ends) = Cursor::from_bytes(&response.ends) {
                         *preferred = Some(node);
-                        return OriginEnds { ends, covered_hlc: required_hlc.max(Hlc::at(Timestamp(response.time_ms))) };
+                        return OriginEnds {
+                            ends,
+                            covered_hlc: required_hlc.max(Hlc::at(Timestamp(response.time_ms))),
+                        };
                     }
                 }
                 Some((_, None)) => {
@@ -87,7 +90,9 @@ impl Reads {
             }
             let tracker = self.overview_state();
             let outage = tracker.stalls.lock().unreachable_for(origin.region, tracker.now());
-            if let Some(covers) = timeout_watermark(required_hlc, self.clock().now(), started.elapsed(), outage) {
+            if let Some(covers) =
+                timeout_watermark(required_hlc, self.clock().now(), started.elapsed(), outage)
+            {
                 return self.fallback_ends(stream, origin, covers, shared);
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
@@ -160,7 +165,11 @@ impl Reads {
             }
             request.forwarded = true;
             let nodes = self.nodes_in(|region| region == origin.region);
-            return self.first_response(nodes, &request).await.map(|(_, response)| response).ok_or_else(not_ready);
+            return self
+                .first_response(nodes, &request)
+                .await
+                .map(|(_, response)| response)
+                .ok_or_else(not_ready);
         }
         let time_ms = self.clock().now().0;
         let row = self.catalog().state().stream(stream).cloned().ok_or_else(not_ready)?;
@@ -199,7 +208,12 @@ mod tests {
     fn readers_wait_for_unreachable_origin_until_timeout() {
         let at = |seconds: u64| Hlc::at(Timestamp(seconds * 1000));
         let watermark = |required_hlc, waited, outage| {
-            timeout_watermark(at(required_hlc), Timestamp(100_000), Duration::from_secs(waited), Duration::from_secs(outage))
+            timeout_watermark(
+                at(required_hlc),
+                Timestamp(100_000),
+                Duration::from_secs(waited),
+                Duration::from_secs(outage),
+            )
         };
         assert_eq!(watermark(10, 29, 29), None);
         assert_eq!(watermark(10, 30, 0), Some(at(70)));

@@ -8,7 +8,9 @@ use meridian_wire::v1::RegionWord;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use meridian_overview::{IngestSamples, DiskSamples, RegionStatusCache, StatusQuery, RegionHistory, StallTracker};
+use meridian_overview::{
+    DiskSamples, IngestSamples, RegionHistory, RegionStatusCache, StallTracker, StatusQuery,
+};
 
 /// The samples and cached region statuses behind the cluster overview.
 #[derive(Debug, Default)]
@@ -45,7 +47,8 @@ impl OverviewState {
 
     /// Waits for the response to an in-flight status query, if there is one worth waiting for.
     pub async fn until_response(&self, region: RegionId) {
-        let is_awaited = || self.region_caches.lock().get(&region).is_some_and(|cache| cache.should_wait(self.now()));
+        let is_awaited =
+            || self.region_caches.lock().get(&region).is_some_and(|cache| cache.should_wait(self.now()));
         // This cannot fail, because `self` owns the sender.
         let _ = self.status_received.subscribe().wait_for(|()| !is_awaited()).await;
     }

@@ -114,8 +114,12 @@ impl Peers<'_> {
         from: Offset,
         max_bytes: u64,
     ) -> Result<(Vec<LaneBatch>, Offset), PeerError> {
-        let request =
-            v1::ReadLaneRequest { call: self.call_header(node), lane: Some(lane.into()), from: from.0, max_bytes };
+        let request = v1::ReadLaneRequest {
+            call: self.call_header(node),
+            lane: Some(lane.into()),
+            from: from.0,
+            max_bytes,
+        };
         let mut client = self.client(node)?;
         self.while_alive(node, async {
             let mut responses = client.read_lane(request).await?.into_inner();
@@ -240,7 +244,8 @@ impl Peers<'_> {
         query: &v1::ReadOriginEndsRequest,
     ) -> Result<Option<v1::ReadOriginEndsResponse>, PeerError> {
         let (stream_id, origin, forwarded) = (query.stream_id, query.origin, query.forwarded);
-        let request = v1::ReadOriginEndsRequest { call: self.call_header(node), stream_id, origin, forwarded };
+        let request =
+            v1::ReadOriginEndsRequest { call: self.call_header(node), stream_id, origin, forwarded };
         let mut client = self.client(node)?;
         match with_timeout(client.read_origin_ends(request)).await {
             Err(status) if status.code() == Code::Unimplemented => Ok(None),
@@ -294,8 +299,10 @@ impl Peers<'_> {
             end: range.end.0,
             of_batches: range.batches_only,
         };
-        let request =
-            v1::ReadDigestsRequest { call: self.call_header(node), ranges: ranges.iter().map(range).collect() };
+        let request = v1::ReadDigestsRequest {
+            call: self.call_header(node),
+            ranges: ranges.iter().map(range).collect(),
+        };
         let mut client = self.client(node)?;
         self.while_alive(node, async {
             let mut responses = match client.read_digests(request).await {

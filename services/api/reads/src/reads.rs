@@ -9,9 +9,9 @@ use meridian_transport::call_limits::MAX_MESSAGE_BYTES;
 use crate::context::NodeContext;
 use crate::erased_arc::ErasedArc;
 use crate::origin_ends_cache::OriginEndsCache;
+use crate::overview_state::OverviewState;
 use crate::shard_ages::ShardAges;
 use crate::unreachable_nodes::UnreachableNodes;
-use crate::overview_state::OverviewState;
 
 /// Memory for lanes that are being digested, over all calls: a little more than one full pass.
 const DIGEST_LANE_BYTES: u64 = 32 << 20;

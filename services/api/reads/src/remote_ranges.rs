@@ -44,7 +44,8 @@ impl MissingHistory {
         let mut offset = start;
         for gap in self.gaps.iter().rev().filter(|gap| gap.lane == lane && gap.newest >= self.since) {
             // If only the end of the gap is needed, another region knows the exact start.
-            let is_stored_remotely = gap.oldest() < self.since && remote_start.is_some_and(|first| first < gap.next);
+            let is_stored_remotely =
+                gap.oldest() < self.since && remote_start.is_some_and(|first| first < gap.next);
             if gap.next >= offset && !is_stored_remotely {
                 offset = offset.min(gap.first);
             }
@@ -77,12 +78,16 @@ impl Reads {
     ) -> RemoteRanges {
         let (state, home) = (self.catalog().state(), self.host().local_origin().region);
         let shards: Vec<ShardId> = shards.iter().copied().collect();
-        let remote_nodes = state.nodes().filter(|node| node.region != home && !self.unreachable_nodes().contains(node.id));
+        let remote_nodes =
+            state.nodes().filter(|node| node.region != home && !self.unreachable_nodes().contains(node.id));
         let requests = remote_nodes.filter_map(|node| {
             let (region, shards) = (state.region(node.region)?.name.clone(), &shards);
             Some(async move {
-                let response = self.peers().extents(node.id, stream, shards, since.map(|since| since.0)).await;
-                let extents = response.map_err(|_| ()).and_then(|response| extents_from_wire(&response).map_err(|_| ()));
+                let response =
+                    self.peers().extents(node.id, stream, shards, since.map(|since| since.0)).await;
+                let extents = response
+                    .map_err(|_| ())
+                    .and_then(|response| extents_from_wire(&response).map_err(|_| ()));
                 if extents.is_err() {
                     self.unreachable_nodes().add(node.id);
                 }
@@ -123,7 +128,8 @@ impl Reads {
 
     /// Returns the time from which this region should retain a stream's events, or `None` if it has no age limit.
     pub fn retained_since(&self, stream: StreamId) -> Option<Timestamp> {
-        let age = self.catalog().state().retention_policy(stream, self.host().local_origin().region).max_age?;
+        let age =
+            self.catalog().state().retention_policy(stream, self.host().local_origin().region).max_age?;
         Some(Timestamp(
             self.clock().now().0.saturating_sub(u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
         ))
@@ -131,13 +137,15 @@ impl Reads {
 
     /// The first offset of a lane that was not trimmed.
     pub fn first_untrimmed(&self, lane: Lane) -> Offset {
-        let retention = self.catalog().state().retention_policy(lane.stream, self.host().local_origin().region);
+        let retention =
+            self.catalog().state().retention_policy(lane.stream, self.host().local_origin().region);
         trim_offset(retention.trimmed.as_ref(), lane)
     }
 
     /// Returns the gaps that are still relevant, each with its status.
     pub fn active_gaps(&self) -> Vec<(Gap, GapStatus)> {
-        let (state, home, now) = (self.catalog().state(), self.host().local_origin().region, self.clock().now());
+        let (state, home, now) =
+            (self.catalog().state(), self.host().local_origin().region, self.clock().now());
         let status = |gap: Gap| {
             let status = GapStatus::of(&gap, &state, home, now);
             (gap, status)
@@ -181,16 +189,22 @@ mod tests {
         let reader_start = |start, since, remote_starts: Option<u64>| {
             let gaps = vec![early(0, 10), early(20, 30), early(30, 40)];
             let remote_starts = remote_starts.map(|first| (lane, Offset(first))).into_iter().collect();
-            MissingHistory { gaps, remote_starts, since: Timestamp(since), trimmed: None }.reader_start(lane, Offset(start)).0
+            MissingHistory { gaps, remote_starts, since: Timestamp(since), trimmed: None }
+                .reader_start(lane, Offset(start))
+                .0
         };
         assert_eq!(reader_start(40, 0, None), 20, "it is told of all that was dropped up to here");
         assert_eq!(reader_start(40, 0, Some(35)), 20, "also where another region has a part");
         assert_eq!(reader_start(40, 0, Some(5)), 5);
         assert_eq!(reader_start(50, 0, None), 50, "retention has gone on behind them");
-        assert_eq!((reader_start(40, 25, None), reader_start(40, 25, Some(25)), reader_start(40, 30, None)), (20, 25, 30));
+        assert_eq!(
+            (reader_start(40, 25, None), reader_start(40, 25, Some(25)), reader_start(40, 30, None)),
+            (20, 25, 30)
+        );
         let mut trimmed = Cursor::start(lane.stream);
         trimmed.set(lane.origin, lane.partition, Offset(33));
-        let history = MissingHistory { gaps: vec![early(30, 40)], trimmed: Some(trimmed), ..MissingHistory::default() };
+        let history =
+            MissingHistory { gaps: vec![early(30, 40)], trimmed: Some(trimmed), ..MissingHistory::default() };
         assert_eq!(history.reader_start(lane, Offset(40)), Offset(33));
     }
 }

@@ -112,7 +112,8 @@ impl Reads {
         query: &RowQuery,
     ) -> Result<(RowsByShard, BTreeSet<ShardId>), PeerError> {
         // Send one request per shard, because a message may only fit the rows of one.
-        let fetch = |shard| async move { self.peers().read_stored_rows(node, &[shard], query.to_request()).await };
+        let fetch =
+            |shard| async move { self.peers().read_stored_rows(node, &[shard], query.to_request()).await };
         let responses = try_join_all(shards.into_iter().map(fetch)).await?;
         let parse = |rows: v1::KeptRows| {
             let shard = ShardId::try_from(rows.shard.as_ref()?).ok()?;
@@ -120,12 +121,17 @@ impl Reads {
             Some((shard, rows.rows.into_iter().map(row).collect()))
         };
         let missing = responses.iter().flat_map(|response| unserved_shards(&response.not_here)).collect();
-        let rows: RowsByShard = responses.into_iter().flat_map(|response| response.shards).filter_map(parse).collect();
+        let rows: RowsByShard =
+            responses.into_iter().flat_map(|response| response.shards).filter_map(parse).collect();
         Ok((rows, missing))
     }
 
     /// Reads rows from this node's replicas.
-    pub async fn read_local_rows(&self, shards: Vec<ShardId>, query: RowQuery) -> Result<RowsByShard, ApiError> {
+    pub async fn read_local_rows(
+        &self,
+        shards: Vec<ShardId>,
+        query: RowQuery,
+    ) -> Result<RowsByShard, ApiError> {
         let reader = self.host().reader();
         run_blocking(move || {
             let read_shard = |shard: ShardId| {

@@ -21,7 +21,8 @@ impl AcceptedConnection {
     fn from_stream(stream: ClientStream) -> Option<Self> {
         let connection = stream.connection();
         let name = |names: &CertificateNames| names.principal().unwrap_or_else(|| names.to_string());
-        let certificate_name = connection.certificate().map(|certificate_name| name(certificate_name.names()));
+        let certificate_name =
+            connection.certificate().map(|certificate_name| name(certificate_name.names()));
         Some(Self { peer_addr: connection.remote_address()?, certificate_name, stream })
     }
 }

@@ -38,7 +38,8 @@ impl ProtocolSession {
             return Ok(v1::StoredKafkaMembership::default());
         }
         let tenant = gateway.default_tenant()?;
-        let tenant = gateway.catalog().state().tenant_by_name(&tenant).map_or(TenantId::DEFAULT, |row| row.id);
+        let tenant =
+            gateway.catalog().state().tenant_by_name(&tenant).map_or(TenantId::DEFAULT, |row| row.id);
         let id = GroupId { tenant, name: group.to_owned(), stream: StreamId(0) };
         let groups = self.0.groups.with_gateway(gateway.clone());
         let response = Box::pin(groups.call_coordinator(&id, Vec::new(), Ask::KafkaMembership(request)));

@@ -52,7 +52,11 @@ impl ProtocolSession {
             let remote = |node, _| async move {
                 Ok((reads.peers().lane_index(node, lane, request).await?, BTreeSet::new()))
             };
-            reads.gather_all([shard], local, remote).await?.pop().ok_or_else(|| reads.shard_unreachable(shard))
+            reads
+                .gather_all([shard], local, remote)
+                .await?
+                .pop()
+                .ok_or_else(|| reads.shard_unreachable(shard))
         };
         lookup.await.map_err(|error| self.0.describe.record_rejection(error))
     }

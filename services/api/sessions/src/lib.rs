@@ -5,15 +5,15 @@
 //! results.
 
 pub mod accept;
-pub mod session;
 mod kafka_membership;
 mod lane_index;
 pub mod publish;
 pub mod quotas;
 pub mod read;
+pub mod session;
 pub mod transactions;
 
 pub use accept::{AcceptedConnection, handshakes};
-pub use session::{ProtocolSession, ProtocolSessions};
 pub use quotas::Traffic;
 pub use read::{FetchedLane, LaneExtent, LaneFetch};
+pub use session::{ProtocolSession, ProtocolSessions};

@@ -9,7 +9,7 @@ use meridian_wire::{ApiError, Reason};
 use tokio::time::Instant;
 
 use super::session::ProtocolSession;
-use meridian_gateway::publish::batch::{AckPolicy, BatchMemory, CheckedBatch, BatchSource};
+use meridian_gateway::publish::batch::{AckPolicy, BatchMemory, BatchSource, CheckedBatch};
 use meridian_transport::byte_budget::BytePermit;
 use meridian_transport::call_limits::BATCH_OVERHEAD_BYTES;
 
@@ -69,7 +69,8 @@ impl ProtocolSession {
         let batch = Bytes::copy_from_slice(&batch);
         let ack_policy = AckPolicy { regions, deadline };
         let memory = BatchMemory::new(permit, BytePermit::default());
-        let checked = gateway.check_publish(&row, partition, batch, ack_policy, memory, BatchSource::Kafka)?;
+        let checked =
+            gateway.check_publish(&row, partition, batch, ack_policy, memory, BatchSource::Kafka)?;
         let mut queued = gateway.enqueue(CheckedBatch { started, ..checked }).await?;
         drop(guard);
         let result = gateway.wait_for_ack(&mut queued).await?;

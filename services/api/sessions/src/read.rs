@@ -22,17 +22,17 @@ use meridian_gateway::Gateway;
 use meridian_gateway::gateway::quota_table::limit::FETCH_LIMITS;
 use meridian_gateway::quotas::throttle::MAX_THROTTLE;
 use meridian_gateway::subscribe::delivery_tracker::count_delivered;
-use meridian_reads::routed_read::read_in_region;
-use meridian_reads::remote_ranges::MissingHistory;
 use meridian_reads::extents::Extent;
 use meridian_reads::gap_search::{LocalGap, ReadMode};
 use meridian_reads::gather::Gathered;
 use meridian_reads::lane_read::{LaneBatch, damaged, read_with_permit};
 use meridian_reads::lane_reader::LaneReader;
-use meridian_reads::lane_watch::{NewEvents, LaneWatch};
+use meridian_reads::lane_watch::{LaneWatch, NewEvents};
 use meridian_reads::local_replicas::run_blocking;
 use meridian_reads::peers::PeerError;
 use meridian_reads::read_source::ReadSource;
+use meridian_reads::remote_ranges::MissingHistory;
+use meridian_reads::routed_read::read_in_region;
 
 /// Maximum size of one read of a lane.
 const MAX_READ_BYTES: usize = 4 << 20;
@@ -123,12 +123,14 @@ impl ProtocolSession {
             .into_iter()
             .filter_map(|stream| {
                 let row = gateway.check_readable().and_then(|()| self.0.read.stream(stream));
-                let admitted =
-                    row.and_then(|row| gateway.payer(row.tenant).admit_connection(gateway.caller().connection()));
+                let admitted = row.and_then(|row| {
+                    gateway.payer(row.tenant).admit_connection(gateway.caller().connection())
+                });
                 Some((stream, admitted.err()?))
             })
             .collect();
-        let allowed = fetches.iter().map(|fetch| fetch.lane).filter(|lane| !rejected.contains_key(&lane.stream));
+        let allowed =
+            fetches.iter().map(|fetch| fetch.lane).filter(|lane| !rejected.contains_key(&lane.stream));
         let (local, remote): (Vec<Lane>, Vec<Lane>) = allowed.partition(|lane| serves_lane(gateway, *lane));
         self.record_read_seqs(gateway, &local);
         let mut bounds = local_bounds(gateway, local).await;
@@ -198,7 +200,8 @@ impl ProtocolSession {
             return Ok(empty(start));
         }
         let reader_budgets = payer.as_ref().and_then(|payer| payer.reader_budgets());
-        let budget = reader_budgets.map_or(&gateway.budgets().delivery, |reader_budgets| &reader_budgets.delivery);
+        let budget =
+            reader_budgets.map_or(&gateway.budgets().delivery, |reader_budgets| &reader_budgets.delivery);
         let reader = LaneReader {
             reads: gateway.reads(),
             lane,
@@ -208,7 +211,7 @@ impl ProtocolSession {
             source: if serves_lane(gateway, lane) { ReadSource::Local } else { ReadSource::Unavailable },
             holdings: Some(&self.0.shared.remote_ranges),
             budget,
-             holds_memory,
+            holds_memory,
         };
         let read = reader.read(&mut gap).await.map_err(|error| match error {
             PeerError::Unreachable(message) => ApiError::new(Reason::ShardUnreachable, message),
@@ -220,13 +223,16 @@ impl ProtocolSession {
             return Ok(empty(first.base));
         }
         // The batches may be newer than the bounds, or come from another node, so adjust the bounds.
-        let first_open = batches.iter().find(|batch| batch.fate == TransactionStatus::Open).map(|batch| batch.base);
+        let first_open =
+            batches.iter().find(|batch| batch.fate == TransactionStatus::Open).map(|batch| batch.base);
         if stable == end {
             stable = batches.last().map_or(end, LaneBatch::next).max(end);
         }
         let (stable, end) = (first_open.map_or(stable, |first| first.min(stable)), later_end.max(stable));
         batches.retain(|batch| !only_stable || batch.base < stable);
-        let is_aborted = |batch: &&LaneBatch| matches!(batch.fate, TransactionStatus::Aborted | TransactionStatus::Unknown);
+        let is_aborted = |batch: &&LaneBatch| {
+            matches!(batch.fate, TransactionStatus::Aborted | TransactionStatus::Unknown)
+        };
         let aborted = batches.iter().filter(is_aborted).map(|batch| batch.base).collect();
         let transactions = transactions(&batches);
         let (mut events, mut bytes) = (0, 0);
@@ -237,7 +243,15 @@ impl ProtocolSession {
         };
         let batches = batches.into_iter().map(count).collect();
         count_delivered(gateway, lane.stream, events, bytes);
-        Ok(FetchedLane { batches, start, end, stable, aborted, transactions, memory_permit: Box::new(permit) })
+        Ok(FetchedLane {
+            batches,
+            start,
+            end,
+            stable,
+            aborted,
+            transactions,
+            memory_permit: Box::new(permit),
+        })
     }
 
     /// Resolves once one of these lanes has events beyond its last read. May resolve spuriously.
@@ -429,26 +443,40 @@ async fn current_extents(
     let is_affected = |(lane, extent): &(Lane, Extent), missed: &Gap| {
         missed.lane == *lane && (since.is_some() || missed.first < extent.start)
     };
-    let has_gaps =
-        gateway.reads().missed_gaps(row.id).iter().any(|gap| extents.iter().any(|entry| is_affected(entry, gap)));
-    let lacking =
-        &if has_gaps { gateway.reads().missing_history(row.id, since).await } else { MissingHistory::default() };
-    let exact =
-        futures::stream::iter(extents).map(|(lane, Extent { start, end, time_offset, stable, bytes, .. })| async move {
+    let has_gaps = gateway
+        .reads()
+        .missed_gaps(row.id)
+        .iter()
+        .any(|gap| extents.iter().any(|entry| is_affected(entry, gap)));
+    let lacking = &if has_gaps {
+        gateway.reads().missing_history(row.id, since).await
+    } else {
+        MissingHistory::default()
+    };
+    let exact = futures::stream::iter(extents).map(
+        |(lane, Extent { start, end, time_offset, stable, bytes, .. })| async move {
             let first = first_readable(gateway, lane, start, end);
             let (start, time_offset) = (lacking.first_available(lane, first), time_offset.max(first));
             let time_offset = match (since, lacking.reader_start(lane, time_offset).max(start)) {
                 (Some(_), earlier) if earlier < time_offset => Some(earlier),
-                (Some(since), _) if time_offset < end => Some(seek_time_in_batch(gateway, lane, time_offset, since).await?),
+                (Some(since), _) if time_offset < end => {
+                    Some(seek_time_in_batch(gateway, lane, time_offset, since).await?)
+                }
                 _ => None,
             };
             Ok::<_, ApiError>(LaneExtent { lane, start, end, stable: stable.max(first), time_offset, bytes })
-        });
+        },
+    );
     exact.buffered(MAX_CONCURRENT_TIME_LOOKUPS).collect::<Vec<_>>().await.into_iter().collect()
 }
 
 /// Returns the offset of the first event at or after `since`. The batch at `at` is the first that contains one.
-async fn seek_time_in_batch(gateway: &Gateway, lane: Lane, at: Offset, since: Timestamp) -> Result<Offset, ApiError> {
+async fn seek_time_in_batch(
+    gateway: &Gateway,
+    lane: Lane,
+    at: Offset,
+    since: Timestamp,
+) -> Result<Offset, ApiError> {
     let read = || read_in_region(gateway.reads(), lane, at, 1);
     let (batches, _, _permit) = read_with_permit(&gateway.budgets().delivery, 1, read).await?;
     let Some(LaneBatch { base, batch, .. }) =

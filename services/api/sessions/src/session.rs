@@ -22,7 +22,7 @@ use tower::Layer as _;
 
 use meridian_gateway::Gateway;
 use meridian_gateway::admission::credentials::AuthError;
-use meridian_gateway::gateway::caller::{Caller, AuthMethod, SessionCredential};
+use meridian_gateway::gateway::caller::{AuthMethod, Caller, SessionCredential};
 use meridian_gateway::publish::durability::FramePosition;
 use meridian_reads::lane_reader::HoldingsCache;
 use meridian_transport::call_limits::MAX_MESSAGE_BYTES;
@@ -87,14 +87,22 @@ impl ProtocolSessions {
     ///
     /// # Errors
     /// See [`ProtocolSessions::authenticate`].
-    pub fn authenticate_scram(&self, peer_addr: SocketAddr, proof: &Proof) -> Result<(ProtocolSession, Signature), ApiError> {
+    pub fn authenticate_scram(
+        &self,
+        peer_addr: SocketAddr,
+        proof: &Proof,
+    ) -> Result<(ProtocolSession, Signature), ApiError> {
         let (key, signature) = self.groups.gateway().log_in_with_proof(proof, peer_addr)?;
         let requires_auth = self.groups.gateway().config().auth_required;
         let login = requires_auth.then(|| (key.principal.clone(), SessionCredential::Key(key.id)));
         Ok((self.open_session(peer_addr, login)?, signature))
     }
 
-    fn open_session(&self, peer_addr: SocketAddr, login: Option<(PrincipalName, SessionCredential)>) -> Result<ProtocolSession, ApiError> {
+    fn open_session(
+        &self,
+        peer_addr: SocketAddr,
+        login: Option<(PrincipalName, SessionCredential)>,
+    ) -> Result<ProtocolSession, ApiError> {
         let connection = Connection::from_address(peer_addr);
         let admit = |path: &'static str| {
             let connection = Some(connection.clone());
@@ -205,7 +213,8 @@ impl ProtocolSession {
         if let Some(login) = &self.0.login {
             request.extensions_mut().insert(login.clone());
         }
-        let mut services = Grpc::new(self.0.services.clone()).max_decoding_message_size(2 * MAX_MESSAGE_BYTES);
+        let mut services =
+            Grpc::new(self.0.services.clone()).max_decoding_message_size(2 * MAX_MESSAGE_BYTES);
         let Ok(()) = services.ready().await;
         let codec = BoundedCodec::<Q, A>::default();
         let response = services.unary(request, PathAndQuery::from_static(path), codec).await;
@@ -295,7 +304,8 @@ impl ProtocolSession {
     pub fn coordinator(&self, group: &str) -> Option<NodeId> {
         let gateway = self.0.describe.authenticated().ok()?;
         let tenant = gateway.default_tenant().ok()?;
-        let tenant = gateway.catalog().state().tenant_by_name(&tenant).map_or(TenantId::DEFAULT, |row| row.id);
+        let tenant =
+            gateway.catalog().state().tenant_by_name(&tenant).map_or(TenantId::DEFAULT, |row| row.id);
         // The stream does not affect which shard stores a group.
         let id = GroupId { tenant, name: group.to_owned(), stream: StreamId(0) };
         match gateway.region().route(self.0.groups.shard_of_group(&id)) {

@@ -34,7 +34,8 @@ impl ProtocolSession {
         request: v1::TransactionRequest,
     ) -> Result<v1::TransactionResponse, ApiError> {
         let read_only = is_read_only(&request);
-        let gateway = if read_only { self.0.describe.authenticated()? } else { self.0.publish.authenticated()? };
+        let gateway =
+            if read_only { self.0.describe.authenticated()? } else { self.0.publish.authenticated()? };
         gateway.check_ready()?;
         if read_only && !gateway.transactions_enabled() {
             return Ok(v1::TransactionResponse::default());
@@ -58,7 +59,12 @@ impl ProtocolSession {
         let principal = gateway.principal().map(ToString::to_string).unwrap_or_default();
         let is_privileged = gateway.can_see(&Resource::Tenant(name));
         let groups = self.0.groups.with_gateway(gateway.clone());
-        groups.call_transaction_coordinator(tenant, v1::TransactionRequest { principal, is_privileged, ..request }).await
+        groups
+            .call_transaction_coordinator(
+                tenant,
+                v1::TransactionRequest { principal, is_privileged, ..request },
+            )
+            .await
     }
 
     /// Returns whether the client may publish to a stream.

@@ -24,7 +24,11 @@ pub struct ByteBudget {
 impl ByteBudget {
     pub fn new(capacity: u64) -> Arc<Self> {
         let permits = usize::try_from(capacity).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS);
-        Arc::new(Self { capacity: permits as u64, semaphore: Arc::new(Semaphore::new(permits)), sub_limit: None })
+        Arc::new(Self {
+            capacity: permits as u64,
+            semaphore: Arc::new(Semaphore::new(permits)),
+            sub_limit: None,
+        })
     }
 
     /// Returns a view of this budget whose users together hold at most `bytes`, or one larger permit. They queue among
@@ -48,20 +52,33 @@ impl ByteBudget {
     pub fn try_acquire(&self, bytes: u64) -> Option<BytePermit> {
         let bytes = u32::try_from(bytes).ok()?;
         let sub_budget = match &self.sub_limit {
-            Some((limit, sub_budget)) => Some(sub_budget.clone().try_acquire_many_owned(bytes.min(*limit)).ok()?),
+            Some((limit, sub_budget)) => {
+                Some(sub_budget.clone().try_acquire_many_owned(bytes.min(*limit)).ok()?)
+            }
             None => None,
         };
-        self.semaphore.clone().try_acquire_many_owned(bytes).ok().map(|permit| BytePermit(Some(permit), sub_budget))
+        self.semaphore
+            .clone()
+            .try_acquire_many_owned(bytes)
+            .ok()
+            .map(|permit| BytePermit(Some(permit), sub_budget))
     }
 
     /// Waits for `bytes`. Returns `None` if that exceeds the capacity. Cancel safe.
     pub async fn acquire(&self, bytes: u64) -> Option<BytePermit> {
         let permits = u32::try_from(bytes).ok().filter(|_| bytes <= self.capacity)?;
         let sub_budget = match &self.sub_limit {
-            Some((limit, sub_budget)) => Some(sub_budget.clone().acquire_many_owned(permits.min(*limit)).await.ok()?),
+            Some((limit, sub_budget)) => {
+                Some(sub_budget.clone().acquire_many_owned(permits.min(*limit)).await.ok()?)
+            }
             None => None,
         };
-        self.semaphore.clone().acquire_many_owned(permits).await.ok().map(|permit| BytePermit(Some(permit), sub_budget))
+        self.semaphore
+            .clone()
+            .acquire_many_owned(permits)
+            .await
+            .ok()
+            .map(|permit| BytePermit(Some(permit), sub_budget))
     }
 
     /// Waits up to `ACQUIRE_TIMEOUT` for `bytes`. `purpose` is used in the error message.
@@ -72,8 +89,9 @@ impl ByteBudget {
         let result = tokio::time::timeout(ACQUIRE_TIMEOUT, self.acquire(bytes)).await;
         result.ok().flatten().ok_or_else(|| {
             let limit = self.capacity;
-            let message =
-                format!("this node has reached its limit of {limit} bytes for {purpose} in flight; try again");
+            let message = format!(
+                "this node has reached its limit of {limit} bytes for {purpose} in flight; try again"
+            );
             ApiError::new(Reason::Overloaded, message).with("limit_bytes", limit).retry_after(RETRY_AFTER)
         })
     }

@@ -143,7 +143,11 @@ mod tests {
             );
         }
         for path in ["/meridian.v1.EventService/Subscribe", "/meridian.v1.EventService/Read"] {
-            assert_eq!(CallKind::from_path(path).permit_bytes(UNMETERED_BYTES + 1), Ok(UNMETERED_BYTES + 1), "{path}");
+            assert_eq!(
+                CallKind::from_path(path).permit_bytes(UNMETERED_BYTES + 1),
+                Ok(UNMETERED_BYTES + 1),
+                "{path}"
+            );
         }
         // A cursor of many partitions is larger than other small messages.
         let groups = ["Heartbeat", "Commit", "CreateGroup", "ResetGroup"].map(|call| ("GroupService", call));
@@ -151,12 +155,21 @@ mod tests {
             groups.into_iter().chain([("QueueService", "PutQueue"), ("QueueService", "Settle")])
         {
             let call = CallKind::from_path(&format!("/meridian.v1.{service}/{method}"));
-            assert!(call.has_one_message() && call.permit_bytes(MAX_SMALL_MESSAGE_BYTES as u64 + 1).is_ok(), "{method}");
+            assert!(
+                call.has_one_message() && call.permit_bytes(MAX_SMALL_MESSAGE_BYTES as u64 + 1).is_ok(),
+                "{method}"
+            );
         }
         for method in ["PutOrganisation", "PutRateCard"] {
             let call = CallKind::from_path(&format!("/meridian.v1.BillingService/{method}"));
-            assert!(call.has_one_message() && call.permit_bytes(MAX_CARD_BYTES as u64 + 300).is_ok(), "{method}");
+            assert!(
+                call.has_one_message() && call.permit_bytes(MAX_CARD_BYTES as u64 + 300).is_ok(),
+                "{method}"
+            );
         }
-        assert_eq!(batches.permit_bytes(MAX_MESSAGE_BYTES as u64 + 1).unwrap_err().reason, Reason::BatchTooLarge);
+        assert_eq!(
+            batches.permit_bytes(MAX_MESSAGE_BYTES as u64 + 1).unwrap_err().reason,
+            Reason::BatchTooLarge
+        );
     }
 }

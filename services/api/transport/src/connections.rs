@@ -283,7 +283,14 @@ impl ClientStream {
         };
         let close_timer = if exceeded_limit.is_some() { REJECTION_GRACE } else { FIRST_BYTE_TIMEOUT };
         let close_timer = Some(Box::pin(tokio::time::sleep(close_timer)));
-        Self { stream, connection: Connection(Arc::new(state)), close_timer, uncoalesced_bytes: 0, linger_timer: None, _slot: slot }
+        Self {
+            stream,
+            connection: Connection(Arc::new(state)),
+            close_timer,
+            uncoalesced_bytes: 0,
+            linger_timer: None,
+            _slot: slot,
+        }
     }
 
     pub fn connection(&self) -> &Connection {
@@ -361,7 +368,8 @@ impl AsyncWrite for ClientStream {
         if this.linger_timer.is_none() {
             ready!(Pin::new(&mut this.stream).poll_shutdown(context))?;
         }
-        let linger_timer = this.linger_timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(CLOSE_LINGER)));
+        let linger_timer =
+            this.linger_timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(CLOSE_LINGER)));
         let mut discard = [0; 4096];
         while linger_timer.as_mut().poll(context).is_pending() {
             let mut discard = ReadBuf::new(&mut discard);

@@ -102,7 +102,9 @@ pub(crate) async fn serve_request<S>(
     };
     let (parts, body) = response.into_parts();
     let is_complete = body.is_end_stream();
-    let Ok(mut out) = respond.send_response(http::Response::from_parts(parts, ()), is_complete) else { return };
+    let Ok(mut out) = respond.send_response(http::Response::from_parts(parts, ()), is_complete) else {
+        return;
+    };
     if is_complete {
         return;
     }

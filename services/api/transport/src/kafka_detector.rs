@@ -69,8 +69,10 @@ mod tests {
 
     #[tokio::test]
     async fn advises_kafka_port_once_per_minute() {
-        let (kafka, http) =
-            (connection_starting_with(b"\0\0\0\x0a\0\x12\0\0").await, connection_starting_with(b"GET / HTTP/1.1").await);
+        let (kafka, http) = (
+            connection_starting_with(b"\0\0\0\x0a\0\x12\0\0").await,
+            connection_starting_with(b"GET / HTTP/1.1").await,
+        );
         let detector = KafkaClientDetector::new(Some(9092));
         assert_eq!(detector.advice(&http), None);
         assert!(detector.advice(&kafka).unwrap().ends_with("use port 9092"));

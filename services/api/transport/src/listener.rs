@@ -161,7 +161,11 @@ async fn serve_connection<S>(
 
 /// Retires an encrypted connection at its maximum age. New calls are rejected first, and open streams end after a grace
 /// period. The connection closes with its last call.
-async fn enforce_max_age(connection: &Connection, age: Duration, no_more_calls: &CancellationToken) -> Infallible {
+async fn enforce_max_age(
+    connection: &Connection,
+    age: Duration,
+    no_more_calls: &CancellationToken,
+) -> Infallible {
     if connection.is_encrypted() {
         // Add jitter, so that clients that connected together do not all reconnect together.
         tokio::time::sleep(age.mul_f64(rand::random_range(0.9..1.0))).await;

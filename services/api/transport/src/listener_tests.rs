@@ -8,7 +8,7 @@ use h2::Reason;
 use h2::client::SendRequest;
 use http::{HeaderValue, Request, Response};
 use http_body::Body as _;
-use meridian_tls::{Audience, Authority, ClientTls, Subject, TlsFiles, Validity, ServerIdentity};
+use meridian_tls::{Audience, Authority, ClientTls, ServerIdentity, Subject, TlsFiles, Validity};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
@@ -21,7 +21,8 @@ use crate::response_body::ResponseBody;
 use crate::response_stream::{chain_status, response_stream};
 
 const MAX_AGE: Duration = Duration::from_millis(300);
-const LIMITS: HttpLimits = HttpLimits { window_bytes: 1 << 20, max_frame_bytes: 16 * 1024, max_requests: 16, max_age: MAX_AGE };
+const LIMITS: HttpLimits =
+    HttpLimits { window_bytes: 1 << 20, max_frame_bytes: 16 * 1024, max_requests: 16, max_age: MAX_AGE };
 /// A credit message, the smallest message that clients send frequently.
 const CREDIT_MESSAGE: Bytes = Bytes::from_static(b"\0\0\0\0\x06\x12\x04\x08\x80\x80\x04");
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -66,7 +67,11 @@ impl Fixture {
     }
 
     /// Starts a listener with `tls` and connects a client, running `connect` before the HTTP/2 handshake.
-    async fn start_with_tls<IO, F, A>(tls: ServerTls, connect: impl AsyncFnOnce(TcpStream) -> IO, handler: F) -> Self
+    async fn start_with_tls<IO, F, A>(
+        tls: ServerTls,
+        connect: impl AsyncFnOnce(TcpStream) -> IO,
+        handler: F,
+    ) -> Self
     where
         IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
         F: Fn(Request<Body>) -> A + Clone + Send + 'static,
@@ -116,7 +121,10 @@ async fn many_queued_tiny_messages_do_not_close_connection() {
             while let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {
                 received.extend_from_slice(&frame.unwrap().into_data().unwrap());
             }
-            assert!(received.chunks(CREDIT_MESSAGE.len()).all(|message| message == CREDIT_MESSAGE), "in order");
+            assert!(
+                received.chunks(CREDIT_MESSAGE.len()).all(|message| message == CREDIT_MESSAGE),
+                "in order"
+            );
             let mut response = empty_response();
             response.headers_mut().insert("bytes", HeaderValue::from(received.len()));
             response
@@ -139,14 +147,18 @@ async fn many_queued_tiny_messages_do_not_close_connection() {
     release.send(true).unwrap();
     tokio::time::timeout(TIMEOUT, send(messages)).await.expect("the window did not reopen");
     out.send_data(Bytes::new(), true).unwrap();
-    let response = tokio::time::timeout(TIMEOUT, response).await.expect("timed out waiting for the response").unwrap();
+    let response =
+        tokio::time::timeout(TIMEOUT, response).await.expect("timed out waiting for the response").unwrap();
     assert_eq!(response.headers()["bytes"], HeaderValue::from(2 * messages * CREDIT_MESSAGE.len()));
 }
 
 /// An infinite response body. Each chunk holds a sender, so the test can tell when all are dropped.
 struct EndlessBody(mpsc::Sender<()>);
 
-struct TrackedChunk(Vec<u8>, #[allow(dead_code, reason = "what counts is when it is dropped")] mpsc::Sender<()>);
+struct TrackedChunk(
+    Vec<u8>,
+    #[allow(dead_code, reason = "what counts is when it is dropped")] mpsc::Sender<()>,
+);
 
 impl AsRef<[u8]> for TrackedChunk {
     fn as_ref(&self) -> &[u8] {
@@ -234,7 +246,8 @@ async fn resets_finished_stream_that_client_does_not_read() {
             let unsent = request.extensions().get::<UnsentGuard>().cloned();
             let reset = request.extensions().get::<ResetHandle>().cloned();
             async move {
-                let (out, response_rx, end) = response_stream::<usize>(chunks, reset, Duration::from_millis(50));
+                let (out, response_rx, end) =
+                    response_stream::<usize>(chunks, reset, Duration::from_millis(50));
                 for _ in 0..chunks {
                     out.sender.send(CHUNK_BYTES).await.unwrap();
                 }
@@ -245,9 +258,16 @@ async fn resets_finished_stream_that_client_does_not_read() {
         })
         .await;
         let (response, mut out) = fixture.client.send_request(request("/"), false).unwrap();
-        let _unread = tokio::time::timeout(TIMEOUT, response).await.expect("timed out waiting for the response").unwrap();
+        let _unread = tokio::time::timeout(TIMEOUT, response)
+            .await
+            .expect("timed out waiting for the response")
+            .unwrap();
         let reset = tokio::time::timeout(TIMEOUT, poll_fn(|context| out.poll_reset(context))).await;
-        assert_eq!(reset.expect("timed out waiting for the reset").unwrap(), Reason::ENHANCE_YOUR_CALM, "{chunks}");
+        assert_eq!(
+            reset.expect("timed out waiting for the reset").unwrap(),
+            Reason::ENHANCE_YOUR_CALM,
+            "{chunks}"
+        );
         let released_slot = tokio::time::timeout(TIMEOUT, free.acquire()).await;
         assert!(released_slot.is_ok(), "the place is others'");
     }
@@ -291,7 +311,8 @@ async fn aged_connection_drains_and_ends_streams() {
     let (tls, client) = certificates(dir.path());
     let (request_tx, mut request_rx) = mpsc::channel(1);
     let (release, released) = watch::channel(false);
-    let connect = async |stream| client.connect(stream, &ServerIdentity::Host("127.0.0.1".into())).await.unwrap();
+    let connect =
+        async |stream| client.connect(stream, &ServerIdentity::Host("127.0.0.1".into())).await.unwrap();
     let mut fixture = Fixture::start_with_tls(tls, connect, move |request| {
         let (request_tx, mut released) = (request_tx.clone(), released.clone());
         async move {
@@ -336,9 +357,11 @@ async fn detects_client_that_ignores_pings() {
         let mut server = h2::server::handshake(server_io).await.unwrap();
         let pings = server.ping_pong().unwrap();
         let serving = tokio::spawn(async move { while server.accept().await.is_some() {} });
-        let result =
-            tokio::time::timeout(Duration::from_secs(3600), until_unresponsive(pings, &Connection::default()))
-                .await;
+        let result = tokio::time::timeout(
+            Duration::from_secs(3600),
+            until_unresponsive(pings, &Connection::default()),
+        )
+        .await;
         assert_eq!(result.is_err(), responds);
         serving.abort();
         client.abort();
@@ -350,7 +373,8 @@ async fn incomplete_preface_times_out() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     let incoming = accept(listener, "client", ConnectionSlots::new(1), Default::default());
-    let (tls, service) = (ServerTls::disabled(Audience::Clients), FnService(|_: Request<Body>| async { empty_response() }));
+    let (tls, service) =
+        (ServerTls::disabled(Audience::Clients), FnService(|_: Request<Body>| async { empty_response() }));
     tokio::spawn(serve(incoming, tls, service, LIMITS, None, CancellationToken::new()));
     client.write_all(b"PRI ").await.unwrap();
     // The server has sent its settings and read those bytes.
@@ -360,5 +384,8 @@ async fn incomplete_preface_times_out() {
     tokio::time::sleep(2 * PREFACE_TIMEOUT).await;
     tokio::time::resume();
     let mut sink = tokio::io::sink();
-    tokio::time::timeout(TIMEOUT, tokio::io::copy(&mut client, &mut sink)).await.expect("the connection was not closed").ok();
+    tokio::time::timeout(TIMEOUT, tokio::io::copy(&mut client, &mut sink))
+        .await
+        .expect("the connection was not closed")
+        .ok();
 }

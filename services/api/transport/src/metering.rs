@@ -125,7 +125,8 @@ where
         parts.extensions.insert(received.clone());
         let unsent = parts.extensions.remove::<UnsentGuard>();
         let (budget, metrics) = (self.limits.budget.clone(), self.limits.metrics.clone());
-        let body = RequestBody::new(body, CallKind::from_path(parts.uri.path()), budget, metrics.clone(), received);
+        let body =
+            RequestBody::new(body, CallKind::from_path(parts.uri.path()), budget, metrics.clone(), received);
         let response = self.inner.call(http::Request::from_parts(parts, TonicBody::new(body)));
         Box::pin(async move {
             let mut response = match timeout {

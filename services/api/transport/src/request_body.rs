@@ -209,7 +209,10 @@ impl RequestBody {
     }
 
     fn is_between_messages(&self) -> bool {
-        self.pending_permit.is_none() && self.partial.is_none() && self.buffered.is_empty() && self.prefix.filled == 0
+        self.pending_permit.is_none()
+            && self.partial.is_none()
+            && self.buffered.is_empty()
+            && self.prefix.filled == 0
     }
 }
 
@@ -231,7 +234,11 @@ impl Body for RequestBody {
                     Err(error) => return this.fail(error),
                 }
             }
-            if this.partial.as_ref().is_some_and(|partial| partial.remaining == 0 || !this.buffered.is_empty()) {
+            if this
+                .partial
+                .as_ref()
+                .is_some_and(|partial| partial.remaining == 0 || !this.buffered.is_empty())
+            {
                 let Some(partial) = this.partial.take() else { continue };
                 match this.consume_buffered(partial) {
                     Some(chunk) => return Poll::Ready(Some(Ok(Frame::data(chunk)))),
@@ -269,7 +276,11 @@ impl Body for RequestBody {
                     return Poll::Ready(end);
                 }
                 Poll::Pending => {
-                    return if this.poll_deadline(context) { this.fail(receive_timeout_error()) } else { Poll::Pending };
+                    return if this.poll_deadline(context) {
+                        this.fail(receive_timeout_error())
+                    } else {
+                        Poll::Pending
+                    };
                 }
             }
         }

@@ -126,7 +126,8 @@ impl Body for ResponseBody {
             match messages.poll_next_unpin(context) {
                 // This buffer is already a copy and pins no batch.
                 Poll::Ready(Some((messages, _released)))
-                    if output.is_empty() && (MIN_ZERO_COPY_BYTES..=MAX_CHUNK_BYTES).contains(&messages.len()) =>
+                    if output.is_empty()
+                        && (MIN_ZERO_COPY_BYTES..=MAX_CHUNK_BYTES).contains(&messages.len()) =>
                 {
                     return Poll::Ready(Some(Ok(guarded_frame(messages, &this.guards))));
                 }
@@ -217,7 +218,9 @@ mod tests {
                 assert!(output.len() <= MAX_CHUNK_BYTES);
                 received += output.len();
                 if bypass_tonic {
-                    assert!(budget.used() <= total.saturating_sub(received as u64) + 5 * MAX_CHUNK_BYTES as u64);
+                    assert!(
+                        budget.used() <= total.saturating_sub(received as u64) + 5 * MAX_CHUNK_BYTES as u64
+                    );
                 }
                 outputs.push(output);
             }

@@ -48,7 +48,11 @@ pub fn response_stream<T: Send + 'static>(
     let (sender, receiver) = mpsc::channel(capacity);
     let (status_tx, end) = oneshot::channel();
     let end = futures::stream::once(end).filter_map(|end| std::future::ready(end.ok())).boxed();
-    (ResponseStream { sender, status_tx, _drain_guard: DrainGuard { reset, timeout } }, ReceiverStream::new(receiver), end)
+    (
+        ResponseStream { sender, status_tx, _drain_guard: DrainGuard { reset, timeout } },
+        ReceiverStream::new(receiver),
+        end,
+    )
 }
 
 /// The queued responses, then the status.

@@ -3,7 +3,7 @@
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
-use meridian_ledger::{Ledger, CardVersion, OrganisationHistory};
+use meridian_ledger::{CardVersion, Ledger, OrganisationHistory};
 use meridian_rating::{Card, Counted, Day, Meter, Month, RateError, Terms};
 use meridian_types::{TenantId, Timestamp, counted};
 use meridian_wire::v1::invoice::Kind;
@@ -92,14 +92,24 @@ pub(crate) fn line_index(invoice: &v1::Invoice, line: u32) -> Result<usize, ApiE
 impl<'a> Account<'a> {
     fn from_history(ledger: &'a Ledger, history: &'a OrganisationHistory) -> Self {
         let id = history.newest().id;
-        let org_invoices = ledger.facts().invoices_of(id).iter().filter(|invoice| invoice.kind() == Kind::Invoice);
-        let invoices: BTreeMap<Month, _> =
-            org_invoices.filter_map(|sealed| Some((parse_field(&sealed.month).ok()?, sealed.as_ref()))).collect();
-        Self { ledger, id, first_month: Month::of(created_at(history)), history, invoices, tenants: OnceCell::new() }
+        let org_invoices =
+            ledger.facts().invoices_of(id).iter().filter(|invoice| invoice.kind() == Kind::Invoice);
+        let invoices: BTreeMap<Month, _> = org_invoices
+            .filter_map(|sealed| Some((parse_field(&sealed.month).ok()?, sealed.as_ref())))
+            .collect();
+        Self {
+            ledger,
+            id,
+            first_month: Month::of(created_at(history)),
+            history,
+            invoices,
+            tenants: OnceCell::new(),
+        }
     }
 
     pub(crate) fn new(ledger: &'a Ledger, id: u64) -> Result<Self, ApiError> {
-        let history = ledger.facts().organisation(id).ok_or_else(|| Self::not_found_error(&format!("#{id}")))?;
+        let history =
+            ledger.facts().organisation(id).ok_or_else(|| Self::not_found_error(&format!("#{id}")))?;
         Ok(Self::from_history(ledger, history))
     }
 
@@ -110,8 +120,10 @@ impl<'a> Account<'a> {
 
     /// Finds the newest organisation of this name that existed in `month`, or else the newest of this name.
     pub(crate) fn by_name(ledger: &'a Ledger, name: &str, month: Month) -> Result<Self, ApiError> {
-        let latest =
-            Self::from_history(ledger, ledger.facts().organisation_named(name).ok_or_else(|| Self::not_found_error(name))?);
+        let latest = Self::from_history(
+            ledger,
+            ledger.facts().organisation_named(name).ok_or_else(|| Self::not_found_error(name))?,
+        );
         if latest.first_month <= month {
             return Ok(latest);
         }
@@ -238,9 +250,13 @@ impl<'a> Account<'a> {
     pub(crate) fn billed_prices(&self, month: Month) -> Result<Prices<'a>, ApiError> {
         match self.invoices.range(month..).next() {
             Some((invoice_month, invoice))
-                if *invoice_month == month || self.card_name(month).is_some_and(|(name, _)| name == invoice.rate_card) =>
+                if *invoice_month == month
+                    || self.card_name(month).is_some_and(|(name, _)| name == invoice.rate_card) =>
             {
-                load_prices(&invoice.rate_card, self.ledger.facts().card_version(&invoice.rate_card, invoice.rate_card_version))
+                load_prices(
+                    &invoice.rate_card,
+                    self.ledger.facts().card_version(&invoice.rate_card, invoice.rate_card_version),
+                )
             }
             _ => self.prices(month),
         }

@@ -81,11 +81,13 @@ fn spending(
     if elapsed_ms < MIN_FORECAST_MS {
         return Ok((prices.card.currency(), spent, None));
     }
-    let remaining_days: Vec<Day> = month.days().filter(|day| now < day.end() && prices.card.covers(*day)).collect();
+    let remaining_days: Vec<Day> =
+        month.days().filter(|day| now < day.end() && prices.card.covers(*day)).collect();
     for entry in usage.iter_mut().filter(|entry| account.owns_day(entry.tenant, month.last_day())) {
         let total_to_date = entry.total();
         for day in &remaining_days {
-            let projected = scaled(total_to_date, (day.end().0 - now.max(day.start()).0).into(), elapsed_ms.into());
+            let projected =
+                scaled(total_to_date, (day.end().0 - now.max(day.start()).0).into(), elapsed_ms.into());
             entry.by_day[day.index()] = entry.by_day[day.index()].saturating_add(projected);
         }
     }

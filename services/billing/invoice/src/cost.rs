@@ -64,8 +64,9 @@ pub fn cost_report(
     is_visible: &dyn Fn(u64) -> bool,
 ) -> Result<v1::GetCostResponse, ApiError> {
     let (group_by, page) = (GroupBy::parse(&request.by), Page::new(request.page_size, &request.page_token)?);
-    let is_requested =
-        |account: &Account| is_visible(account.id) && ["", account.name()].contains(&request.organisation.as_str());
+    let is_requested = |account: &Account| {
+        is_visible(account.id) && ["", account.name()].contains(&request.organisation.as_str())
+    };
     let accounts: Vec<Account> = Account::all(ledger).filter(is_requested).collect();
     if accounts.is_empty() && !request.organisation.is_empty() {
         return Err(Account::not_found_error(&request.organisation));
@@ -144,11 +145,15 @@ fn late_cost_notes(account: &Account, month: Month) -> Vec<String> {
     let mut add_note = |currency: Currency, amount: Amount, billing_note: &str| {
         if amount != Amount::ZERO {
             let amount = currency.format(amount);
-            notes.push(format!("{name}: {amount} {currency} of late usage for sealed month {month} {billing_note}"));
+            notes.push(format!(
+                "{name}: {amount} {currency} of late usage for sealed month {month} {billing_note}"
+            ));
         }
     };
     for later in account.invoices().filter(|invoice| invoice.month > month.to_string()) {
-        let (Ok(currency), Ok(lines)) = (parse_field(&later.currency), Line::read_all(later)) else { continue };
+        let (Ok(currency), Ok(lines)) = (parse_field(&later.currency), Line::read_all(later)) else {
+            continue;
+        };
         let amount = lines.iter().filter(|line| line.subject.month() == month).map(Line::amount).sum();
         add_note(currency, amount, &format!("is billed on {} for {}", later.number, later.month));
     }
@@ -174,7 +179,8 @@ fn add_invoice(
     group_by: GroupBy,
     last: Day,
 ) -> Result<(), ApiError> {
-    let (currency, month): (Currency, Month) = (parse_field(&document.currency)?, parse_field(&document.month)?);
+    let (currency, month): (Currency, Month) =
+        (parse_field(&document.currency)?, parse_field(&document.month)?);
     let mut add_amount = |key: &str, amount| *rows.entry((currency, key.to_owned())).or_default() += amount;
     // Subtract credit notes before splitting, so that a fully credited line leaves no rounding remainder in any row.
     let lines = remaining_lines(account, document)?;
@@ -192,8 +198,12 @@ fn add_invoice(
         for (id, share) in shares {
             let tenant = tenants.get(&id.0);
             match group_by {
-                GroupBy::Organisation | GroupBy::Tenant => add_amount(tenant.map_or("", |tenant| &tenant.name), share.amount),
-                GroupBy::Meter => add_amount(subject.meter().map_or("", |meter| meter.as_str()), share.amount),
+                GroupBy::Organisation | GroupBy::Tenant => {
+                    add_amount(tenant.map_or("", |tenant| &tenant.name), share.amount)
+                }
+                GroupBy::Meter => {
+                    add_amount(subject.meter().map_or("", |meter| meter.as_str()), share.amount)
+                }
                 GroupBy::Label(key) => {
                     add_amount(
                         tenant.and_then(|tenant| tenant.labels.get(key)).map_or("", String::as_str),
@@ -201,10 +211,12 @@ fn add_invoice(
                     );
                 }
                 GroupBy::Stream | GroupBy::Region | GroupBy::Principal | GroupBy::Day => {
-                    let usage =
-                        prices.as_ref().map(|prices| usage_weights(account, id, &subject, prices.card, group_by, last));
-                    let usage =
-                        usage.filter(|usage| !usage.is_empty()).unwrap_or_else(|| [(String::new(), 1)].into());
+                    let usage = prices
+                        .as_ref()
+                        .map(|prices| usage_weights(account, id, &subject, prices.card, group_by, last));
+                    let usage = usage
+                        .filter(|usage| !usage.is_empty())
+                        .unwrap_or_else(|| [(String::new(), 1)].into());
                     let parts = split(share.amount, &Vec::from_iter(usage.values().copied()));
                     usage.keys().zip(parts).for_each(|(key, part)| add_amount(key, part));
                 }
@@ -241,14 +253,18 @@ fn usage_weights(
             if subject.covers(entry.meter, facts.region_name(entry.region).unwrap_or_default(), card) {
                 let stream =
                     |stream| format!("{}/{}", facts.tenant_label(tenant), facts.stream_label(stream));
-                let key =
-                    if group_by == GroupBy::Stream { entry.stream.map(stream) } else { entry.principal.map(str::to_owned) };
+                let key = if group_by == GroupBy::Stream {
+                    entry.stream.map(stream)
+                } else {
+                    entry.principal.map(str::to_owned)
+                };
                 add(key.unwrap_or_default(), entry.counted);
             }
         }
     } else {
-        for entry in
-            account.tenant_usage(tenant, subject.month()).filter(|entry| subject.covers(entry.meter, &entry.region, card))
+        for entry in account
+            .tenant_usage(tenant, subject.month())
+            .filter(|entry| subject.covers(entry.meter, &entry.region, card))
         {
             for (day, quantity) in entry.days().filter(|(day, _)| subject.contains(*day) && *day <= last) {
                 add(if group_by == GroupBy::Day { day.to_string() } else { entry.region.clone() }, quantity);

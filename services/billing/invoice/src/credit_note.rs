@@ -10,8 +10,8 @@ use meridian_wire::v1::invoice_line::Kind;
 use meridian_wire::{ApiError, Reason, v1};
 
 use crate::account::{self, Account};
-use crate::document::{self, seal};
 use crate::balances::MonthBalances;
+use crate::document::{self, seal};
 use crate::line::{Line, Share, amount, parse_field};
 
 const MAX_REASON_CHARS: usize = 1_000;
@@ -31,7 +31,9 @@ pub fn credit_note(
     at: Timestamp,
 ) -> Result<v1::Invoice, ApiError> {
     if request.reason.trim().is_empty() || request.reason.chars().count() > MAX_REASON_CHARS {
-        return Err(invalid(format!("a credit note requires a reason of at most {MAX_REASON_CHARS} characters")));
+        return Err(invalid(format!(
+            "a credit note requires a reason of at most {MAX_REASON_CHARS} characters"
+        )));
     }
     let balance = InvoiceBalance::load(ledger, &request.invoice)?;
     let (currency, max_credit) = (balance.currency, balance.max_credit(request.line)?);
@@ -44,12 +46,17 @@ pub fn credit_note(
     }
     let is_same = |note: &&&v1::Invoice| {
         (&note.reason, note.corrects_line) == (&request.reason, request.line)
-            && requested.map_or(max_credit == Amount::ZERO, |requested| note.total == currency.format(-requested))
+            && requested
+                .map_or(max_credit == Amount::ZERO, |requested| note.total == currency.format(-requested))
     };
     if let Some(note) = balance.notes.iter().rev().find(is_same) {
         return Ok((*note).clone());
     }
-    Ok(seal(balance.build_note(ledger, request.line, requested.unwrap_or(max_credit), &request.reason)?, at, false))
+    Ok(seal(
+        balance.build_note(ledger, request.line, requested.unwrap_or(max_credit), &request.reason)?,
+        at,
+        false,
+    ))
 }
 
 /// Recomputes a credit note, unsealed, from the request that it records.
@@ -124,7 +131,9 @@ impl<'a> InvoiceBalance<'a> {
     /// Whether a note of this amount can cancel the remainder of every line.
     fn is_fully_credited_by(&self, requested: Amount) -> bool {
         let mut months: BTreeMap<Month, Amount> = BTreeMap::new();
-        self.lines.iter().for_each(|entry| *months.entry(entry.subject.month()).or_default() += entry.amount());
+        self.lines
+            .iter()
+            .for_each(|entry| *months.entry(entry.subject.month()).or_default() += entry.amount());
         requested == months.values().copied().sum()
             && months.into_iter().all(|(month, billed)| billed <= self.months.get(month, self.currency))
     }
@@ -140,7 +149,13 @@ impl<'a> InvoiceBalance<'a> {
         Ok(max_credit.max(Amount::ZERO))
     }
 
-    fn build_note(&self, ledger: &Ledger, line: u32, requested: Amount, reason: &str) -> Result<v1::Invoice, ApiError> {
+    fn build_note(
+        &self,
+        ledger: &Ledger,
+        line: u32,
+        requested: Amount,
+        reason: &str,
+    ) -> Result<v1::Invoice, ApiError> {
         let (invoice, currency, max_credit) = (self.invoice, self.currency, self.max_credit(line)?);
         let target =
             if line == 0 { invoice.number.clone() } else { format!("line {line} of {}", invoice.number) };

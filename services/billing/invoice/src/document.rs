@@ -18,7 +18,9 @@ pub(crate) fn set_lines(
 ) -> Result<(), ApiError> {
     let mut tenant_totals: BTreeMap<TenantId, Amount> = BTreeMap::new();
     for (number, (line, wire_line)) in (1..).zip(lines) {
-        line.shares.iter().for_each(|(tenant, share)| *tenant_totals.entry(*tenant).or_default() += share.amount);
+        line.shares
+            .iter()
+            .for_each(|(tenant, share)| *tenant_totals.entry(*tenant).or_default() += share.amount);
         invoice.lines.push(v1::InvoiceLine { number, ..wire_line });
     }
     let total = tenant_totals.values().copied().sum();

@@ -43,7 +43,8 @@ fn compute(account: &Account, month: Month, is_final: bool) -> Result<v1::Invoic
     let month_lines = month::rate_lines(prices.card, month, &account.usage(month), terms, &mut past.carried)
         .map_err(|error| account.rating_error(&prices, &error))?;
     let month_lines = month_lines.into_iter().map(|line| (line.subject.kind(), line));
-    let lines = month_lines.chain(past.take_adjustments(currency).into_iter().map(|line| (Kind::Adjustment, line)));
+    let lines =
+        month_lines.chain(past.take_adjustments(currency).into_iter().map(|line| (Kind::Adjustment, line)));
     let lines = lines.map(|(kind, line)| {
         let wire_line = line.write(kind, currency);
         (line, wire_line)
@@ -93,7 +94,8 @@ fn check_open(account: &Account, month: Month) -> Result<(), ApiError> {
 pub fn check_sealable(ledger: &Ledger, organisation_id: u64, month: Month) -> Result<(), ApiError> {
     let account = Account::new(ledger, organisation_id)?;
     check_open(&account, month)?;
-    let Some((earlier, rating_error)) = PriorMonths::before(&account, month)?.open_months.into_iter().next() else {
+    let Some((earlier, rating_error)) = PriorMonths::before(&account, month)?.open_months.into_iter().next()
+    else {
         return Ok(());
     };
     let error_detail = rating_error
@@ -110,7 +112,11 @@ pub fn check_sealable(ledger: &Ledger, organisation_id: u64, month: Month) -> Re
 ///
 /// # Errors
 /// The document does not exist, or the month cannot be drafted.
-pub fn find(ledger: &Ledger, reference: &v1::InvoiceRef, current_month: Month) -> Result<v1::Invoice, ApiError> {
+pub fn find(
+    ledger: &Ledger,
+    reference: &v1::InvoiceRef,
+    current_month: Month,
+) -> Result<v1::Invoice, ApiError> {
     if !reference.number.is_empty() {
         return account::find_sealed(ledger, &reference.number).cloned();
     }
@@ -123,7 +129,11 @@ pub fn find(ledger: &Ledger, reference: &v1::InvoiceRef, current_month: Month) -
 
 /// Returns the id of the organisation that [`find`] resolves a name to, and that its errors describe. The organisation
 /// may be deleted.
-pub fn resolve_organisation_id(ledger: &Ledger, reference: &v1::InvoiceRef, current_month: Month) -> Option<u64> {
+pub fn resolve_organisation_id(
+    ledger: &Ledger,
+    reference: &v1::InvoiceRef,
+    current_month: Month,
+) -> Option<u64> {
     resolve(ledger, reference, current_month).ok().map(|(account, _)| account.id)
 }
 
@@ -176,7 +186,8 @@ fn open_commitment(account: &Account, month: Month) -> Option<String> {
     let (card, carried) =
         (account.billed_prices(month).ok()?.card, PriorMonths::before(account, month).ok()?.carried);
     let shortfall = |terms| {
-        let lines = month::rate_lines(card, month, &account.usage(month), terms, &mut carried.clone()).ok()?;
+        let lines =
+            month::rate_lines(card, month, &account.usage(month), terms, &mut carried.clone()).ok()?;
         lines.into_iter().find_map(|line| match &line.subject.item {
             Item::Commitment(name) => Some((name.clone(), line.amount())),
             _ => None,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use meridian_ledger::{UsageAdded, LedgerEvent, Ledger};
+use meridian_ledger::{Ledger, LedgerEvent, UsageAdded};
 use meridian_rating::{Day, Meter};
 use meridian_types::{Offset, Origin, RegionId, TenantId};
 use meridian_wire::v1::invoice_line::Kind;
@@ -41,8 +41,10 @@ impl LineExplainer {
         request: &v1::ListLineFramesRequest,
     ) -> Result<Self, ApiError> {
         let wire_line = invoice.lines[account::line_index(invoice, request.line)?].clone();
-        let (account, line) =
-            (Account::new(ledger, invoice.organisation_id)?, Line::read(&wire_line, parse_field(&invoice.currency)?)?);
+        let (account, line) = (
+            Account::new(ledger, invoice.organisation_id)?,
+            Line::read(&wire_line, parse_field(&invoice.currency)?)?,
+        );
         let subject = &line.subject;
         let meter = subject.meter().filter(|_| line.unit.is_some());
 
@@ -101,7 +103,9 @@ impl LineExplainer {
         {
             return;
         }
-        self.unexplained.entry(added.tenant).and_modify(|remaining| *remaining = remaining.saturating_sub(added.counted));
+        self.unexplained
+            .entry(added.tenant)
+            .and_modify(|remaining| *remaining = remaining.saturating_sub(added.counted));
         if self.count_row(added.counted) {
             self.page_entries.push(added);
         }
@@ -138,7 +142,9 @@ impl LineExplainer {
         // sum that does not match.
         let unexplained = std::mem::take(&mut self.unexplained);
         let is_adjustment = self.line.kind() == Kind::Adjustment;
-        for (tenant, quantity) in unexplained.into_iter().filter(|(_, remaining)| *remaining != 0 && is_adjustment) {
+        for (tenant, quantity) in
+            unexplained.into_iter().filter(|(_, remaining)| *remaining != 0 && is_adjustment)
+        {
             if self.count_row(quantity) {
                 frames.push(v1::LineFrame {
                     tenant: facts.tenant_label(tenant),

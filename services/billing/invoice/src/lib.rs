@@ -4,6 +4,7 @@
 //! bytes in every later release too, because sealed invoices are recomputed.
 
 mod account;
+mod balances;
 mod budget;
 mod cost;
 mod credit_note;
@@ -11,7 +12,6 @@ mod document;
 mod draft;
 mod explain;
 mod files;
-mod balances;
 mod line;
 mod month;
 mod opening_balance;
@@ -24,7 +24,9 @@ pub use budget::budget_status;
 pub use cost::cost_report;
 pub use credit_note::credit_note;
 pub use document::{seal, summary};
-pub use draft::{check_billed, draft, final_draft, find, check_sealable, unbilled_months, resolve_organisation_id};
+pub use draft::{
+    check_billed, check_sealable, draft, final_draft, find, resolve_organisation_id, unbilled_months,
+};
 pub use explain::LineExplainer;
 pub use files::{InvoiceFile, render};
 pub use opening_balance::{check_opening_balance, opening_balance};

@@ -64,7 +64,9 @@ impl LineSubject {
     pub(crate) fn covers(&self, meter: Meter, region: &str, card: &Card) -> bool {
         match &self.item {
             Item::Usage(line_meter, Some(line_region)) => *line_meter == meter && line_region == region,
-            Item::Usage(line_meter, None) => *line_meter == meter && !card.prices_separately(meter, region, self.first_day),
+            Item::Usage(line_meter, None) => {
+                *line_meter == meter && !card.prices_separately(meter, region, self.first_day)
+            }
             _ => false,
         }
     }
@@ -85,9 +87,10 @@ impl LineSubject {
     pub(crate) fn read(line: &v1::InvoiceLine) -> Result<Self, ApiError> {
         let is_amendment = matches!(line.kind(), Kind::Adjustment | Kind::Correction);
         let item = match if is_amendment { line.changes() } else { line.kind() } {
-            Kind::Usage => {
-                Item::Usage(parse_field(&line.meter)?, Some(line.region.clone()).filter(|name| !name.is_empty()))
-            }
+            Kind::Usage => Item::Usage(
+                parse_field(&line.meter)?,
+                Some(line.region.clone()).filter(|name| !name.is_empty()),
+            ),
             Kind::Minimum => Item::Minimum,
             Kind::Commitment => Item::Commitment(line.name.clone()),
             Kind::Credit => Item::Credit(line.name.clone()),

@@ -8,7 +8,7 @@ use meridian_rating::{
 use meridian_types::TenantId;
 
 use crate::account::TenantUsage;
-use crate::line::{Line, NO_TENANT, Share, LineSubject};
+use crate::line::{Line, LineSubject, NO_TENANT, Share};
 
 /// Usage lines are split in proportion to each tenant's usage. Minimums, commitments and credits are split in
 /// proportion to what each tenant owes from the preceding lines.

@@ -10,7 +10,7 @@ use meridian_wire::ApiError;
 
 use crate::account::Account;
 use crate::balances::MonthBalances;
-use crate::line::{Line, Share, LineSubject, parse_field};
+use crate::line::{Line, LineSubject, Share, parse_field};
 use crate::month;
 use crate::opening_balance::read as read_balance;
 
@@ -61,8 +61,11 @@ pub(crate) fn unbilled_amounts(
 impl PriorMonths {
     pub(crate) fn before(account: &Account, end: Month) -> Result<Self, ApiError> {
         let invoiced = account.latest().opening_balance.as_ref().map(read_balance).transpose()?;
-        let mut prior =
-            Self { carried: invoiced.unwrap_or_default().into(), adjustments: Vec::new(), open_months: Vec::new() };
+        let mut prior = Self {
+            carried: invoiced.unwrap_or_default().into(),
+            adjustments: Vec::new(),
+            open_months: Vec::new(),
+        };
         let (mut billed, last_billed) = (billed_lines(account)?, account.last_billed());
         let mut month = account.first_month;
         while month < end && Some(month) <= last_billed {
@@ -81,13 +84,21 @@ impl PriorMonths {
 
     /// Removes and returns the adjustments in `currency`.
     pub(crate) fn take_adjustments(&mut self, currency: Currency) -> Vec<Line> {
-        self.adjustments.extract_if(.., |(line_currency, _)| *line_currency == currency).map(|(_, line)| line).collect()
+        self.adjustments
+            .extract_if(.., |(line_currency, _)| *line_currency == currency)
+            .map(|(_, line)| line)
+            .collect()
     }
 
     fn rate_open(&mut self, account: &Account, month: Month) {
         let Ok(prices) = account.prices(month) else { return };
-        match month::rate_lines(prices.card, month, &account.usage(month), account.terms(month), &mut self.carried)
-        {
+        match month::rate_lines(
+            prices.card,
+            month,
+            &account.usage(month),
+            account.terms(month),
+            &mut self.carried,
+        ) {
             Ok(lines) if self.take_adjustments(prices.card.currency()).is_empty() && lines.is_empty() => {}
             Ok(_) => self.open_months.push((month, None)),
             Err(error) => self.open_months.push((month, Some(account.rating_error(&prices, &error)))),
@@ -142,8 +153,11 @@ impl PriorMonths {
         }
         line.shares.retain(|_, share| *share != Share::default());
         if !line.shares.is_empty() {
-            let (current_amount, billed_amount) = (currency.format(current_amount), currency.format(billed_amount));
-            line.steps.push(format!("{current_amount} for all that is known now, less {billed_amount} that was billed"));
+            let (current_amount, billed_amount) =
+                (currency.format(current_amount), currency.format(billed_amount));
+            line.steps.push(format!(
+                "{current_amount} for all that is known now, less {billed_amount} that was billed"
+            ));
             self.adjustments.push((currency, line));
         }
     }

@@ -30,7 +30,8 @@ pub fn reconcile(ledger: &Ledger, month: Month, response: &mut v1::GetReconcilia
     let (mut sums, differences) = (BTreeMap::new(), &mut response.differences);
     for account in Account::all(ledger).filter(|account| account.existed_in(month)) {
         let documents = account.invoice(month).into_iter().chain(account.credit_notes());
-        for changed in documents.filter(|item| item.month == month.to_string() && digest(item) != item.digest) {
+        for changed in documents.filter(|item| item.month == month.to_string() && digest(item) != item.digest)
+        {
             let message = format!(
                 "{0} has changed since it was sealed; run `meridian invoice replay {0}` to see the differences",
                 changed.number
@@ -42,18 +43,21 @@ pub fn reconcile(ledger: &Ledger, month: Month, response: &mut v1::GetReconcilia
             differences.push(difference(String::new(), message, !account.is_deleted()));
         }
     }
-    differences.extend(ledger.tenants().into_iter().filter_map(|tenant| check_unowned_usage(ledger, tenant, month)));
+    differences
+        .extend(ledger.tenants().into_iter().filter_map(|tenant| check_unowned_usage(ledger, tenant, month)));
     if differences.len() > MAX_DIFFERENCES {
         differences.sort_by_key(|item| !item.alarm);
         differences.truncate(MAX_DIFFERENCES);
     }
-    response.sums.extend(sums.into_iter().map(|(meter, (log, billed)): (Meter, LoggedAndBilled)| v1::ReconciledSum {
-        check: CHECK.to_owned(),
-        place: meter.to_string(),
-        left_name: "log".to_owned(),
-        left: log.to_string(),
-        right_name: "invoices".to_owned(),
-        right: billed.to_string(),
+    response.sums.extend(sums.into_iter().map(|(meter, (log, billed)): (Meter, LoggedAndBilled)| {
+        v1::ReconciledSum {
+            check: CHECK.to_owned(),
+            place: meter.to_string(),
+            left_name: "log".to_owned(),
+            left: log.to_string(),
+            right_name: "invoices".to_owned(),
+            right: billed.to_string(),
+        }
     }));
 }
 
@@ -80,7 +84,8 @@ fn compare(
             *sum = (sum.0.saturating_add(log), sum.1.saturating_add(billed));
         }
     };
-    used.iter().for_each(|usage| add(usage.tenant, usage.meter, usage.total().try_into().unwrap_or(i128::MAX), 0));
+    used.iter()
+        .for_each(|usage| add(usage.tenant, usage.meter, usage.total().try_into().unwrap_or(i128::MAX), 0));
     for line in lines? {
         let Some(meter) = line.subject.meter() else { continue };
         line.shares.iter().for_each(|(tenant, share)| add(*tenant, meter, 0, share.counted));
@@ -98,7 +103,9 @@ fn compare(
         Some(last) => {
             let next_currency = account.prices(last.next()).ok().map(|prices| prices.card.currency());
             let mut due = PriorMonths::before(account, last.next())?.adjustments.into_iter();
-            match due.find(|(currency, line)| line.subject.month() == month && Some(*currency) != next_currency) {
+            match due
+                .find(|(currency, line)| line.subject.month() == month && Some(*currency) != next_currency)
+            {
                 Some((currency, _)) => (
                     true,
                     format!(
@@ -128,7 +135,8 @@ fn check_unowned_usage(ledger: &Ledger, tenant: TenantId, month: Month) -> Optio
         *counted = sum(days.iter().map(|day| row.days[day.index()]).chain([*counted]));
     }
     used.retain(|_, counted| *counted > 0);
-    let summary = listed(used.iter().map(|(meter, counted)| format!("{meter} {}", meter.format_human(*counted))));
+    let summary =
+        listed(used.iter().map(|(meter, counted)| format!("{meter} {}", meter.format_human(*counted))));
     let message = format!(
         "the tenant belonged to no organisation on some days of {month}, so this usage is not billed: {summary}"
     );

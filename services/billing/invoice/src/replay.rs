@@ -38,7 +38,9 @@ pub fn replay(ledger: &Ledger, sealed: &v1::Invoice) -> v1::CheckInvoiceResponse
 fn recompute(ledger: &Ledger, sealed: &v1::Invoice) -> Result<v1::Invoice, ApiError> {
     match sealed.kind() {
         v1::invoice::Kind::CreditNote => credit_note::recompute(ledger, sealed),
-        _ if sealed.is_final => draft::final_draft(ledger, sealed.organisation_id, parse_field(&sealed.month)?),
+        _ if sealed.is_final => {
+            draft::final_draft(ledger, sealed.organisation_id, parse_field(&sealed.month)?)
+        }
         _ => draft::draft(ledger, sealed.organisation_id, parse_field(&sealed.month)?),
     }
 }
@@ -52,13 +54,18 @@ fn differences(sealed: &v1::Invoice, recomputed: &v1::Invoice) -> Vec<String> {
             ("total", format!("{} {}", invoice.total, invoice.currency)),
         ]
     };
-    let describe =
-        |label: &str, original: &str, replayed: &str| format!("{label}: sealed as {original}, but recomputed as {replayed}");
+    let describe = |label: &str, original: &str, replayed: &str| {
+        format!("{label}: sealed as {original}, but recomputed as {replayed}")
+    };
     let mut messages = Vec::new();
     if sealed.cut != recomputed.cut {
         messages.push("the recomputation used different usage frames than the sealed invoice".to_owned());
     }
-    for ((label, original), (_, replayed)) in header_fields(sealed).into_iter().zip(header_fields(recomputed)).filter(|(original, replayed)| original != replayed) {
+    for ((label, original), (_, replayed)) in header_fields(sealed)
+        .into_iter()
+        .zip(header_fields(recomputed))
+        .filter(|(original, replayed)| original != replayed)
+    {
         messages.push(describe(label, &original, &replayed));
     }
     for index in 0..sealed.lines.len().max(recomputed.lines.len()) {

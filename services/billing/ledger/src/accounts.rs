@@ -7,7 +7,9 @@ use std::collections::{BTreeMap, VecDeque};
 use meridian_rating::{Counted, Day, Meter, Month};
 use meridian_types::{TenantId, Timestamp};
 
-use crate::events::{UsageAdded, Adjustment, AdjustmentReason, LedgerEvent, FramePosition, SealedUsage, UsageSource, Watcher};
+use crate::events::{
+    Adjustment, AdjustmentReason, FramePosition, LedgerEvent, SealedUsage, UsageAdded, UsageSource, Watcher,
+};
 use crate::id_map::IdMap;
 use crate::posting::{Posting, merge_rows};
 use crate::sums::{Flow, Level, LevelChanges, UsageSums, entry, to_signed};
@@ -36,7 +38,11 @@ struct UsageSpan {
 impl UsageSpan {
     /// Returns the event for a level meter, which accrues over time. `None` for flows, which were added by the frames
     /// that reported them.
-    fn to_added_event(&self, frame: FramePosition, source: impl Fn(u64) -> UsageSource) -> Option<LedgerEvent> {
+    fn to_added_event(
+        &self,
+        frame: FramePosition,
+        source: impl Fn(u64) -> UsageSource,
+    ) -> Option<LedgerEvent> {
         Level::METERS.contains(&self.meter).then(|| {
             LedgerEvent::Added(UsageAdded {
                 frame,
@@ -78,7 +84,8 @@ impl Accounts {
             counted,
             reason,
         };
-        let reason = timing.moved_reason.or((timing.window < self.sealed_through).then_some(timing.late_reason));
+        let reason =
+            timing.moved_reason.or((timing.window < self.sealed_through).then_some(timing.late_reason));
         for (tenant, flows) in merge_rows(flows) {
             let sums = UsageSums { flows, ..UsageSums::default() };
             entry(&mut self.tenants.entry(tenant).or_default().days, day).add(&sums);
@@ -87,7 +94,10 @@ impl Accounts {
                 continue;
             };
             for (meter, counted) in Flow::METERS.into_iter().zip(flows).filter(|(_, counted)| *counted > 0) {
-                self.record_adjustment(adjustment(tenant, meter, timing.window, to_signed(counted), reason), watcher);
+                self.record_adjustment(
+                    adjustment(tenant, meter, timing.window, to_signed(counted), reason),
+                    watcher,
+                );
             }
         }
 
@@ -113,14 +123,24 @@ impl Accounts {
         {
             let source = UsageSource::Correction;
             watcher.notify(|| {
-                LedgerEvent::Added(UsageAdded { frame, tenant, stream: None, meter, window, day, counted, source })
+                LedgerEvent::Added(UsageAdded {
+                    frame,
+                    tenant,
+                    stream: None,
+                    meter,
+                    window,
+                    day,
+                    counted,
+                    source,
+                })
             });
             self.record_adjustment(adjustment(tenant, meter, window, counted, timing.late_reason), watcher);
         }
     }
 
     fn change_levels(&mut self, tenant: TenantId, at: Timestamp, changes: [i128; 2]) {
-        let sums = UsageSums { levels: changes.map(|change| LevelChanges::new(change, at)), ..UsageSums::default() };
+        let sums =
+            UsageSums { levels: changes.map(|change| LevelChanges::new(change, at)), ..UsageSums::default() };
         let account = self.tenants.entry(tenant).or_default();
         account.levels.iter_mut().zip(changes).for_each(|(level, change)| *level += change);
         entry(&mut account.days, Day::of(at)).add(&sums);
@@ -143,14 +163,17 @@ impl Accounts {
     /// Seals the windows that end by `through`, advancing by at most [`MAX_CLOCK_JUMP_MS`]. Returns whether any window
     /// was sealed.
     pub fn seal(&mut self, frame: FramePosition, through: Timestamp, watcher: &mut Watcher<'_>) -> bool {
-        let through = self.first_open_window().map_or(through, |from| through.min(after(from, MAX_CLOCK_JUMP_MS)));
+        let through =
+            self.first_open_window().map_or(through, |from| through.min(after(from, MAX_CLOCK_JUMP_MS)));
         let through = self.windows.unwrap_or_default().start_of(through);
         if through <= self.sealed_through {
             return false;
         }
         if let Some(watcher) = &mut watcher.0 {
             self.for_each_span(through, &mut |span| {
-                span.to_added_event(frame, |seconds| UsageSource::Stored { seconds }).into_iter().for_each(&mut *watcher);
+                span.to_added_event(frame, |seconds| UsageSource::Stored { seconds })
+                    .into_iter()
+                    .for_each(&mut *watcher);
                 let UsageSpan { tenant, meter, from, until, counted } = span;
                 watcher(LedgerEvent::Sealed(SealedUsage {
                     region: frame.origin.region,
@@ -168,9 +191,16 @@ impl Accounts {
     }
 
     /// Reports the level usage accrued since the last sealed window.
-    pub fn report_accruing(&self, frame: FramePosition, horizon: Timestamp, watcher: &mut dyn FnMut(LedgerEvent)) {
+    pub fn report_accruing(
+        &self,
+        frame: FramePosition,
+        horizon: Timestamp,
+        watcher: &mut dyn FnMut(LedgerEvent),
+    ) {
         self.for_each_span(horizon, &mut |span| {
-            span.to_added_event(frame, |seconds| UsageSource::Accruing { seconds }).into_iter().for_each(&mut *watcher);
+            span.to_added_event(frame, |seconds| UsageSource::Accruing { seconds })
+                .into_iter()
+                .for_each(&mut *watcher);
         });
     }
 
@@ -200,7 +230,8 @@ impl Accounts {
             levels.iter_mut().zip(sums.levels).for_each(|(level, changes)| *level -= changes.net);
         }
         while from < end {
-            let until = match self.open_windows.range(from..).next().map(|(time, _)| windows.start_of(*time)) {
+            let until = match self.open_windows.range(from..).next().map(|(time, _)| windows.start_of(*time))
+            {
                 Some(next_active) if next_active == from => after(from, windows.length()),
                 next => Day::of(from).end().min(next.unwrap_or(end)),
             };
@@ -208,8 +239,13 @@ impl Accounts {
             let until = until.min(end);
             for (&tenant, levels) in &mut levels {
                 let mut sums = UsageSums::default();
-                activity.iter().filter_map(|tenants| tenants.get(&tenant)).for_each(|window_sums| sums.add(window_sums));
-                for (meter, counted) in sums.usage_between(levels, from, until).filter(|(_, counted)| *counted > 0) {
+                activity
+                    .iter()
+                    .filter_map(|tenants| tenants.get(&tenant))
+                    .for_each(|window_sums| sums.add(window_sums));
+                for (meter, counted) in
+                    sums.usage_between(levels, from, until).filter(|(_, counted)| *counted > 0)
+                {
                     emit(UsageSpan { tenant, meter, from, until, counted });
                 }
             }
@@ -222,14 +258,20 @@ impl Accounts {
     }
 
     /// Returns a tenant's usage on each day of `month`, per meter in the order of [`Meter::ALL`].
-    pub fn daily_usage(&self, tenant: TenantId, month: Month, horizon: Timestamp) -> Option<[[Counted; 31]; 6]> {
+    pub fn daily_usage(
+        &self,
+        tenant: TenantId,
+        month: Month,
+        horizon: Timestamp,
+    ) -> Option<[[Counted; 31]; 6]> {
         let account = self.tenants.get(&tenant)?;
         let later_days = &account.days[account.days.partition_point(|(day, _)| day.month() < month)..];
         let mut levels = account.levels;
         for (_, sums) in later_days {
             levels.iter_mut().zip(sums.levels).for_each(|(level, changes)| *level -= changes.net);
         }
-        let (mut used, mut later_days, empty) = ([[0; 31]; 6], later_days.iter().peekable(), UsageSums::default());
+        let (mut used, mut later_days, empty) =
+            ([[0; 31]; 6], later_days.iter().peekable(), UsageSums::default());
         for day in month.days() {
             let sums = later_days.next_if(|(next, _)| *next == day).map_or(&empty, |(_, sums)| sums);
             for (meter, counted) in sums.usage_between(&mut levels, day.start(), day.end().min(horizon)) {

@@ -92,7 +92,9 @@ impl Boots {
         let (node, boot) = (NodeId(report.node), Boot(report.boot));
         let arrival = match self.boots.range((node, Boot(0))..=(node, boot)).next_back() {
             None => Arrival::NewNode,
-            Some(((_, previous_boot), reports)) if *previous_boot == boot || (reports.has_final_report && previous_boot.0 + 1 == boot.0) => {
+            Some(((_, previous_boot), reports))
+                if *previous_boot == boot || (reports.has_final_report && previous_boot.0 + 1 == boot.0) =>
+            {
                 Arrival::Seamless
             }
             Some(_) => Arrival::AfterKill,
@@ -159,7 +161,8 @@ impl Boots {
                 emit(Difference { node: Some(node), alarm: !restored && !is_lost, ..difference });
             }
             if is_lost {
-                let problem = if is_superseded { "ended without a final report" } else { "has stopped reporting" };
+                let problem =
+                    if is_superseded { "ended without a final report" } else { "has stopped reporting" };
                 let message = format!(
                     "boot {boot} of node {node} {problem}. That boot's egress and requests after {} are not billed",
                     format_utc(reports.through)

@@ -71,13 +71,9 @@ pub enum UsageSource {
         end: Offset,
     },
     /// Bytes or streams were stored during windows that the frame seals.
-    Stored {
-        seconds: u64,
-    },
+    Stored { seconds: u64 },
     /// Bytes or streams were stored during windows that are still open. Attributed to the region's last frame.
-    Accruing {
-        seconds: u64,
-    },
+    Accruing { seconds: u64 },
     /// The amount stored during sealed windows differs from what they reported.
     Correction,
 }

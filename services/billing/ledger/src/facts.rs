@@ -173,7 +173,8 @@ impl Facts {
                 let tenant = TenantId(fact.id);
                 self.tenants.entry(tenant).or_insert(fact.name);
                 if fact.deleted {
-                    let tenant_streams = self.live_streams.range((tenant, StreamId(0))..=(tenant, StreamId(u64::MAX)));
+                    let tenant_streams =
+                        self.live_streams.range((tenant, StreamId(0))..=(tenant, StreamId(u64::MAX)));
                     for (tenant, stream) in tenant_streams.copied().collect::<Vec<_>>() {
                         self.record_lifecycle(at, tenant, stream, true);
                     }

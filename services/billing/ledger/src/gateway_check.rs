@@ -104,7 +104,10 @@ impl GatewayCheck {
         if through < after(self.round_at, ROUND_MARGIN_MS) {
             return None;
         }
-        let exemptions = Exemption::ALL.into_iter().filter(|exemption| self.exempt_rounds[*exemption as usize] > 0).collect();
+        let exemptions = Exemption::ALL
+            .into_iter()
+            .filter(|exemption| self.exempt_rounds[*exemption as usize] > 0)
+            .collect();
         self.exempt_rounds = self.exempt_rounds.map(|rounds| rounds.saturating_sub(1));
         Some(Round { at: std::mem::replace(&mut self.round_at, now), exemptions, explained: [[0; 2]; 4] })
     }
@@ -119,13 +122,23 @@ pub(crate) struct Round {
 }
 
 impl Round {
-    pub fn evaluate(&mut self, stream: (TenantId, StreamId), balance: &mut Balance, differences: &mut Differences) {
+    pub fn evaluate(
+        &mut self,
+        stream: (TenantId, StreamId),
+        balance: &mut Balance,
+        differences: &mut Differences,
+    ) {
         let Balance { current, previous, allowances, predates_metering, is_queued } = balance;
-        let (discrepancy, max_hidden, is_idle) = (previous.discrepancy(current), current.discrepancy(previous), current == previous);
+        let (discrepancy, max_hidden, is_idle) =
+            (previous.discrepancy(current), current.discrepancy(previous), current == previous);
         let mut unexplained = discrepancy;
         for (side, allowance) in allowances.iter_mut().enumerate() {
-            if let Some(&exemption) = self.exemptions.iter().find(|exemption| exemption.explains(*predates_metering)[side]) {
-                let bytes = max_hidden[side].max(discrepancy[side]).max(allowance.map_or(0, |allowance| allowance.bytes));
+            if let Some(&exemption) =
+                self.exemptions.iter().find(|exemption| exemption.explains(*predates_metering)[side])
+            {
+                let bytes = max_hidden[side]
+                    .max(discrepancy[side])
+                    .max(allowance.map_or(0, |allowance| allowance.bytes));
                 *allowance = Some(Allowance { bytes, exemption });
             }
             if let Some(Allowance { bytes, exemption }) = allowance {

@@ -8,7 +8,7 @@ use meridian_types::{Offset, Origin, RegionId, StreamId, TenantId, Timestamp};
 use meridian_wire::v1::usage_frame::Frame;
 use meridian_wire::{Message as _, v1};
 
-use crate::events::{LedgerEvent, FramePosition, Watcher};
+use crate::events::{FramePosition, LedgerEvent, Watcher};
 use crate::facts::Facts;
 use crate::region::RegionLedger;
 
@@ -79,7 +79,12 @@ impl Ledger {
         self.apply_frame(FramePosition { origin, offset }, value, &mut Watcher(Some(watcher)))
     }
 
-    fn apply_frame(&mut self, position: FramePosition, value: &[u8], watcher: &mut Watcher<'_>) -> Result<(), OutOfOrderError> {
+    fn apply_frame(
+        &mut self,
+        position: FramePosition,
+        value: &[u8],
+        watcher: &mut Watcher<'_>,
+    ) -> Result<(), OutOfOrderError> {
         let FramePosition { origin, offset } = position;
         if offset < self.next_offset(origin) {
             return Ok(());
@@ -155,7 +160,11 @@ impl Ledger {
     pub fn daily_usage(&self, tenant: TenantId, month: Month) -> Vec<DailyUsage> {
         let mut rows = Vec::new();
         for (&region, region_ledger) in &self.regions {
-            let used = region_ledger.accounts.daily_usage(tenant, month, region_ledger.horizon()).into_iter().flatten();
+            let used = region_ledger
+                .accounts
+                .daily_usage(tenant, month, region_ledger.horizon())
+                .into_iter()
+                .flatten();
             let used =
                 Meter::ALL.into_iter().zip(used).filter(|(_, days)| days.iter().any(|counted| *counted > 0));
             rows.extend(used.map(|(meter, days)| DailyUsage { region, meter, days }));
@@ -175,7 +184,11 @@ impl Ledger {
             if region_ledger.streams.has_detail(month) {
                 region_ledger.streams.for_each_row(tenant, month, region_ledger.horizon(), &mut row);
             } else {
-                let used = region_ledger.accounts.daily_usage(tenant, month, region_ledger.horizon()).into_iter().flatten();
+                let used = region_ledger
+                    .accounts
+                    .daily_usage(tenant, month, region_ledger.horizon())
+                    .into_iter()
+                    .flatten();
                 for (meter, days) in Meter::ALL.into_iter().zip(used) {
                     row(None, None, meter, days.iter().sum());
                 }

@@ -5,35 +5,37 @@
 //! depends only on its cut. See docs/internals/metering.md for the reasons.
 
 mod accounts;
-mod events;
-mod ledger;
 mod boots;
-mod usage_writer;
-mod mirror_check;
 mod differences;
+mod events;
 mod facts;
 mod gateway_check;
 mod id_map;
 mod lane;
+mod ledger;
+mod mirror_check;
 mod organisations;
 mod posting;
-mod region_clock;
 mod query;
 mod reader;
 mod reconcile;
 mod region;
+mod region_clock;
 mod reporter;
 mod streams;
 mod sums;
 mod time;
+mod usage_writer;
 
-pub use events::{UsageAdded, Adjustment, AdjustmentReason, LedgerEvent, FramePosition, SealedUsage, UsageSource};
-pub use ledger::{Ledger, DailyUsage, DetailedUsage, OutOfOrderError};
-pub use usage_writer::{UsageWriter, UsageWriterView};
+pub use events::{
+    Adjustment, AdjustmentReason, FramePosition, LedgerEvent, SealedUsage, UsageAdded, UsageSource,
+};
 pub use facts::{CardVersion, Facts};
+pub use ledger::{DailyUsage, DetailedUsage, Ledger, OutOfOrderError};
 pub use organisations::OrganisationHistory;
 pub use reader::Reader;
 pub use reporter::{Counts, Reporter};
+pub use usage_writer::{UsageWriter, UsageWriterView};
 
 /// The stream of tenant `system` whose events are usage frames.
 pub const USAGE_STREAM: &str = "usage";

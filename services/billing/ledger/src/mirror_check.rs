@@ -40,8 +40,9 @@ pub(crate) fn compare(
                 || (mirror.end >= source.end && mirror.bytes < source.bytes);
             let read_through = source_region.shard_through(ShardId { origin: *origin, no: mirror.shard });
             let mut ends = mirror.checkpoints.into_iter().chain([(mirror.end, mirror.advanced_at)]);
-            let ahead =
-                ends.find(|(end, at): &(Offset, _)| *end > source.end && after(*at, MIRROR_LEAD_GRACE_MS) <= read_through);
+            let ahead = ends.find(|(end, at): &(Offset, _)| {
+                *end > source.end && after(*at, MIRROR_LEAD_GRACE_MS) <= read_through
+            });
             let (at, consequence, alarm) = match ahead {
                 _ if contradicts && !mirror.estimated && !source.estimated => {
                     (mirror.advanced_at, "ingress or transfer is billed incorrectly", true)

@@ -96,7 +96,9 @@ impl Organisations {
     /// Ends the organisation's ownership of all tenants except `retained`.
     fn release(&mut self, at: Timestamp, id: u64, retained: &BTreeSet<TenantId>) {
         let previous_tenants = self.by_id.get(&id).into_iter().flat_map(|history| &history.newest.tenants);
-        for tenant in previous_tenants.map(|tenant| TenantId(tenant.id)).filter(|tenant| !retained.contains(tenant)) {
+        for tenant in
+            previous_tenants.map(|tenant| TenantId(tenant.id)).filter(|tenant| !retained.contains(tenant))
+        {
             let last = self.tenures.get_mut(&tenant).and_then(|tenures| tenures.last_mut());
             if let Some(last) = last.filter(|last| last.organisation == id) {
                 last.until.get_or_insert(at);

@@ -5,7 +5,7 @@ use std::ops::AddAssign;
 use meridian_rating::{Counted, Day};
 use meridian_types::{StreamId, TenantId, Timestamp};
 
-use crate::events::{UsageAdded, AdjustmentReason, LedgerEvent, FramePosition, UsageSource, Watcher};
+use crate::events::{AdjustmentReason, FramePosition, LedgerEvent, UsageAdded, UsageSource, Watcher};
 use crate::sums::{Flow, Level};
 use crate::time::{MAX_CLOCK_JUMP_MS, after};
 
@@ -54,14 +54,19 @@ impl<'a, 'w> Posting<'a, 'w> {
         let (frame, window, day, meter) =
             (self.frame, self.timing.window, self.day, Flow::METERS[flow as usize]);
         let counted = counted.into();
-        self.watcher
-            .notify(|| LedgerEvent::Added(UsageAdded { frame, tenant, stream, meter, window, day, counted, source }));
+        self.watcher.notify(|| {
+            LedgerEvent::Added(UsageAdded { frame, tenant, stream, meter, window, day, counted, source })
+        });
     }
 
     /// Returns when a level change reported for `at` takes effect. No change is backdated by more than
     /// [`MAX_CLOCK_JUMP_MS`].
     pub fn effective_time(&self, at: Timestamp) -> Timestamp {
-        if after(at, MAX_CLOCK_JUMP_MS) < self.timing.sealed_through { self.timing.sealed_through } else { at }
+        if after(at, MAX_CLOCK_JUMP_MS) < self.timing.sealed_through {
+            self.timing.sealed_through
+        } else {
+            at
+        }
     }
 
     pub fn add_level_change(&mut self, tenant: TenantId, level: Level, change: i128, at: Timestamp) {

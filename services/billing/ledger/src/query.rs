@@ -10,8 +10,8 @@ use meridian_rating::{Counted, Day, Meter, Month};
 use meridian_types::{RegionId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
 
-use crate::ledger::Ledger;
 use crate::facts::Facts;
+use crate::ledger::Ledger;
 
 const DEFAULT_PAGE_ROWS: u32 = 1_000;
 const MAX_PAGE_ROWS: u32 = 10_000;
@@ -62,7 +62,9 @@ impl Dimension {
     }
 
     fn needs_detail(dimensions: &[Self], request: &v1::GetUsageRequest) -> bool {
-        dimensions.contains(&Self::Stream) || dimensions.contains(&Self::Principal) || !request.stream.is_empty()
+        dimensions.contains(&Self::Stream)
+            || dimensions.contains(&Self::Principal)
+            || !request.stream.is_empty()
     }
 }
 
@@ -103,13 +105,18 @@ impl<'a> Query<'a> {
     }
 
     fn add(&mut self, labels: UsageLabels<'_>, meter: Meter, counted: Counted) {
-        if counted == 0 || !matches_filter(&self.request.stream, labels.stream) || !self.matches_region(labels.region) {
+        if counted == 0
+            || !matches_filter(&self.request.stream, labels.stream)
+            || !self.matches_region(labels.region)
+        {
             return;
         }
         let key = |by: &Dimension| match by {
             Dimension::Organisation => labels.organisation.to_owned(),
             Dimension::Tenant => labels.tenant.to_owned(),
-            Dimension::Stream if labels.stream.is_empty() || self.group_by.contains(&Dimension::Tenant) => labels.stream.to_owned(),
+            Dimension::Stream if labels.stream.is_empty() || self.group_by.contains(&Dimension::Tenant) => {
+                labels.stream.to_owned()
+            }
             // Different tenants may have streams with the same name.
             Dimension::Stream => format!("{}/{}", labels.tenant, labels.stream),
             Dimension::Region => self.facts.region_label(labels.region),
@@ -214,8 +221,13 @@ impl Ledger {
         month: Month,
         is_visible: &dyn Fn(TenantId, Day) -> bool,
     ) -> Result<v1::GetUsageResponse, ApiError> {
-        let mut query =
-            Query { facts: self.facts(), request, group_by: Dimension::parse(request)?, is_visible, rows: BTreeMap::new() };
+        let mut query = Query {
+            facts: self.facts(),
+            request,
+            group_by: Dimension::parse(request)?,
+            is_visible,
+            rows: BTreeMap::new(),
+        };
         let after = request.page_token.as_str();
         let is_token = after.ends_with('.')
             && after.matches('.').count() == query.group_by.len()
@@ -229,9 +241,12 @@ impl Ledger {
         }
         let adjustments = query.adjustments(self, month);
 
-        let size = if request.page_size == 0 { DEFAULT_PAGE_ROWS } else { request.page_size.min(MAX_PAGE_ROWS) };
-        let mut remaining =
-            query.rows.into_iter().skip_while(|(keys, _)| !after.is_empty() && page_token(keys).as_str() <= after);
+        let size =
+            if request.page_size == 0 { DEFAULT_PAGE_ROWS } else { request.page_size.min(MAX_PAGE_ROWS) };
+        let mut remaining = query
+            .rows
+            .into_iter()
+            .skip_while(|(keys, _)| !after.is_empty() && page_token(keys).as_str() <= after);
         let row = |(keys, sums): (Vec<String>, [Counted; 6])| {
             let used = Meter::ALL.into_iter().zip(sums).filter(|(_, counted)| *counted > 0);
             v1::UsageRow {
@@ -240,7 +255,8 @@ impl Ledger {
             }
         };
         let rows: Vec<_> = remaining.by_ref().take(size as usize).map(row).collect();
-        let next_page_token = remaining.next().and(rows.last()).map(|last| page_token(&last.keys)).unwrap_or_default();
+        let next_page_token =
+            remaining.next().and(rows.last()).map(|last| page_token(&last.keys)).unwrap_or_default();
         let sealed_through_ms = self.sealed_through().0;
         Ok(v1::GetUsageResponse {
             month: month.to_string(),

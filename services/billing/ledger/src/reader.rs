@@ -64,7 +64,9 @@ impl Reader {
             self.reported.insert((lane.stream, lane.partition), state) != Some(state)
         });
         let previous_scan = self.last_scan.replace((now, changed.len())).map(|(at, _)| at);
-        if changed.is_empty() && previous_scan.is_some_and(|at| self.windows.start_of(at) == self.windows.start_of(now)) {
+        if changed.is_empty()
+            && previous_scan.is_some_and(|at| self.windows.start_of(at) == self.windows.start_of(now))
+        {
             return Vec::new();
         }
         let frames = changed.len().div_ceil(MAX_LANES_PER_FRAME).max(1);

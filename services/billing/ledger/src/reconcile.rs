@@ -7,9 +7,9 @@ use meridian_rating::{Counted, Month};
 use meridian_types::{RegionId, Timestamp};
 use meridian_wire::v1;
 
+use crate::differences::{Check, Difference};
 use crate::ledger::Ledger;
 use crate::mirror_check;
-use crate::differences::{Check, Difference};
 
 const MAX_DIFFERENCES: usize = 1_000;
 
@@ -24,20 +24,21 @@ impl Ledger {
         });
         matching.sort_by_key(|(_, difference)| Reverse(difference.at));
         let facts = self.facts();
-        let rows = matching.into_iter().take(MAX_DIFFERENCES).map(|(region, difference)| v1::UsageDifference {
-            check: difference.check.as_str().to_owned(),
-            region: facts.region_label(region),
-            tenant: difference.stream.map(|(tenant, _)| facts.tenant_label(tenant)).unwrap_or_default(),
-            stream: difference.stream.map(|(_, stream)| facts.stream_label(stream)).unwrap_or_default(),
-            node: difference.node.map_or(0, |node| node.0),
-            window_ms: self
-                .regions
-                .get(&region)
-                .map_or(difference.at, |region| region.windows().start_of(difference.at))
-                .0,
-            message: difference.message,
-            alarm: difference.alarm,
-        });
+        let rows =
+            matching.into_iter().take(MAX_DIFFERENCES).map(|(region, difference)| v1::UsageDifference {
+                check: difference.check.as_str().to_owned(),
+                region: facts.region_label(region),
+                tenant: difference.stream.map(|(tenant, _)| facts.tenant_label(tenant)).unwrap_or_default(),
+                stream: difference.stream.map(|(_, stream)| facts.stream_label(stream)).unwrap_or_default(),
+                node: difference.node.map_or(0, |node| node.0),
+                window_ms: self
+                    .regions
+                    .get(&region)
+                    .map_or(difference.at, |region| region.windows().start_of(difference.at))
+                    .0,
+                message: difference.message,
+                alarm: difference.alarm,
+            });
         v1::GetReconciliationResponse {
             month: month.to_string(),
             sums: self.sums(month),
@@ -60,8 +61,9 @@ impl Ledger {
         // A lane's first frame may be unreadable, before the region has any known time.
         let metering_start = Timestamp(self.facts().metering().map_or(0, |metering| metering.since_ms));
         for (&id, region) in &self.regions {
-            let mut emit =
-                |difference: Difference| emit(id, Difference { at: difference.at.max(metering_start), ..difference });
+            let mut emit = |difference: Difference| {
+                emit(id, Difference { at: difference.at.max(metering_start), ..difference })
+            };
             region.differences.iter().cloned().for_each(&mut emit);
             region.boots.report_differences(region.now(), region.watermark(), &mut emit);
             mirror_check::compare(&self.regions, region, self.facts(), &mut emit);
@@ -71,7 +73,8 @@ impl Ledger {
     fn sums(&self, month: Month) -> Vec<v1::ReconciledSum> {
         let name = |region| self.facts().region_label(region);
         let totals = |region| self.regions.get(&region).and_then(|region| region.totals.get(&month));
-        let read = |reader, writer| totals(reader).and_then(|totals| totals.read.get(&writer)).copied().unwrap_or(0);
+        let read =
+            |reader, writer| totals(reader).and_then(|totals| totals.read.get(&writer)).copied().unwrap_or(0);
         let sum = |check: Check, location, left: (&str, Counted), right: (&str, Counted)| v1::ReconciledSum {
             check: check.as_str().to_owned(),
             place: location,

@@ -9,14 +9,14 @@ use meridian_types::{Incarnation, NodeId, RegionId, Seq, ShardId, ShardNo, Tenan
 use meridian_wire::v1;
 
 use crate::accounts::Accounts;
-use crate::events::{AdjustmentReason, LedgerEvent, FramePosition, Watcher};
 use crate::boots::{Arrival, Boots};
 use crate::differences::{Check, Difference, Differences};
+use crate::events::{AdjustmentReason, FramePosition, LedgerEvent, Watcher};
 use crate::gateway_check::{Exemption, GatewayCheck};
-use crate::posting::{Timing, Posting};
+use crate::posting::{Posting, Timing};
 use crate::region_clock::{ClockVerdict, RegionClock};
 use crate::streams::{ShardScan, Streams};
-use crate::time::{MAX_CLOCK_LEAD_MS, DAY, MAX_CLOCK_JUMP_MS, Windows, after, frame_time, format_utc};
+use crate::time::{DAY, MAX_CLOCK_JUMP_MS, MAX_CLOCK_LEAD_MS, Windows, after, format_utc, frame_time};
 
 /// The number of months before the watermark for which per-stream usage is retained.
 const DETAIL_MONTHS: usize = 13;
@@ -142,10 +142,13 @@ impl RegionLedger {
         }
         let latest = if timing.moved_reason.is_some() { timing.at } else { self.clock.limit() };
         // If the node's clock is wrong, treat the frame as complete up to the present.
-        let clamp_through = |ms| if ms != 0 && timing.moved_reason.is_some() { latest } else { frame_time(ms).min(latest) };
+        let clamp_through =
+            |ms| if ms != 0 && timing.moved_reason.is_some() { latest } else { frame_time(ms).min(latest) };
         let mut posting = Posting::new(frame, timing, watcher);
         match timed {
-            TimedFrame::Counts(report) => self.post_report(report, clamp_through(report.through_ms), &mut posting),
+            TimedFrame::Counts(report) => {
+                self.post_report(report, clamp_through(report.through_ms), &mut posting)
+            }
             TimedFrame::Readings(shard, readings) => {
                 self.post_readings(*shard, readings, &mut posting);
                 if readings.through_ms != 0 {
@@ -179,7 +182,8 @@ impl RegionLedger {
         if self.baseline_at.is_some_and(|at| window <= at) {
             self.gateway_check.add_exemption(Exemption::Start);
         }
-        self.totals.entry(posting.day.month()).or_default().counted += self.streams.apply_report(report, posting);
+        self.totals.entry(posting.day.month()).or_default().counted +=
+            self.streams.apply_report(report, posting);
     }
 
     fn post_readings(&mut self, shard: ShardId, readings: &v1::ShardReadings, posting: &mut Posting<'_, '_>) {
@@ -191,7 +195,8 @@ impl RegionLedger {
             self.gateway_check.add_exemption(Exemption::Start);
         }
         let lanes = readings.lanes.iter().filter(|lane| lane.tenant != TenantId::SYSTEM.0);
-        let bytes: Counted = lanes.map(|lane| Counted::from(self.streams.apply_reading(scan, lane, posting))).sum();
+        let bytes: Counted =
+            lanes.map(|lane| Counted::from(self.streams.apply_reading(scan, lane, posting))).sum();
         if bytes > 0 {
             *self
                 .totals
@@ -211,7 +216,8 @@ impl RegionLedger {
             (after(window, MAX_CLOCK_JUMP_MS) < self.clock.get()).then_some(AdjustmentReason::ClockBehind)
         };
         let current_window = self.windows().start_of(self.clock.get());
-        let (window, at) = if moved_reason.is_some() { (current_window, self.clock.get()) } else { (window, at) };
+        let (window, at) =
+            if moved_reason.is_some() { (current_window, self.clock.get()) } else { (window, at) };
         let late_reason = if self.is_sealed_ahead() {
             AdjustmentReason::SealedAhead
         } else if self.restored_at.is_some_and(|restored| window <= restored) {
@@ -219,7 +225,14 @@ impl RegionLedger {
         } else {
             AdjustmentReason::Late
         };
-        Timing { window, at, current_window, sealed_through: self.accounts.sealed_through, moved_reason, late_reason }
+        Timing {
+            window,
+            at,
+            current_window,
+            sealed_through: self.accounts.sealed_through,
+            moved_reason,
+            late_reason,
+        }
     }
 
     /// Records a difference for a wrong clock, at most once a day per node.
@@ -258,8 +271,8 @@ impl RegionLedger {
 
     pub fn apply_seal(&mut self, seal: &v1::WindowSeal, watcher: &mut Watcher<'_>) {
         let current = self.accounts.windows;
-        let Some(windows) =
-            Windows::new(seal.window_length_ms).filter(|reported| current.is_none_or(|current| current == *reported))
+        let Some(windows) = Windows::new(seal.window_length_ms)
+            .filter(|reported| current.is_none_or(|current| current == *reported))
         else {
             return self.record_unreadable();
         };
@@ -319,7 +332,11 @@ impl RegionLedger {
 
     /// Returns the time up to which windows are both sealed and in the past.
     pub fn watermark(&self) -> Timestamp {
-        if self.is_sealed_ahead() { self.windows().start_of(self.clock.get()) } else { self.accounts.sealed_through }
+        if self.is_sealed_ahead() {
+            self.windows().start_of(self.clock.get())
+        } else {
+            self.accounts.sealed_through
+        }
     }
 
     /// Returns the latest time that the region has reported.

@@ -2,7 +2,7 @@
 
 use meridian_types::Timestamp;
 
-use crate::time::{MAX_CLOCK_LEAD_MS, DAY, MAX_CLOCK_JUMP_MS, after};
+use crate::time::{DAY, MAX_CLOCK_JUMP_MS, MAX_CLOCK_LEAD_MS, after};
 
 /// How long seals must keep reporting a time more than [`MAX_CLOCK_JUMP_MS`] ahead before it is accepted.
 const JUMP_CONFIRMATION_MS: u64 = 7 * DAY;
@@ -56,7 +56,8 @@ impl RegionClock {
     }
 
     pub fn observe_seal(&mut self, present: Timestamp) -> ClockVerdict {
-        let is_continuous = self.last_reported.replace(present).is_some_and(|previous| previous.0.abs_diff(present.0) <= DAY);
+        let is_continuous =
+            self.last_reported.replace(present).is_some_and(|previous| previous.0.abs_diff(present.0) <= DAY);
         if self.accepted.is_some() && present > after(self.highest, MAX_CLOCK_JUMP_MS) {
             match self.jumped_to.filter(|_| is_continuous) {
                 Some(since) if present >= after(since, JUMP_CONFIRMATION_MS) => {}

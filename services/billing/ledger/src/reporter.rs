@@ -120,7 +120,8 @@ impl Reporter {
     }
 
     fn build_reports(&mut self, now: Timestamp, through: Timestamp, last: bool) -> Vec<v1::UsageFrame> {
-        let previous_through = self.last_report.replace((now, through)).map_or(0, |(_, previous_through)| previous_through.0);
+        let previous_through =
+            self.last_report.replace((now, through)).map_or(0, |(_, previous_through)| previous_through.0);
         let mut reports = Vec::new();
         for (window, rows) in std::mem::take(&mut self.pending) {
             let mut rows = rows.into_iter().peekable();
@@ -131,7 +132,9 @@ impl Reporter {
             }
         }
         // Only the last report may advance `through_ms`.
-        let report = reports.pop().unwrap_or_else(|| self.new_report(self.windows.start_of(now), now, previous_through));
+        let report = reports
+            .pop()
+            .unwrap_or_else(|| self.new_report(self.windows.start_of(now), now, previous_through));
         reports.push(v1::NodeCounts { through_ms: through.0, last, ..report });
         reports.into_iter().map(|report| v1::UsageFrame { frame: Some(Frame::Counts(report)) }).collect()
     }

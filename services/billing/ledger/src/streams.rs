@@ -11,8 +11,8 @@ use meridian_types::{
 };
 use meridian_wire::v1;
 
-use crate::events::UsageSource;
 use crate::differences::Differences;
+use crate::events::UsageSource;
 use crate::gateway_check::{Balance, Round};
 use crate::id_map::IdMap;
 use crate::lane::{LaneMarks, ScanVersion};
@@ -65,7 +65,8 @@ impl Stream {
         let marks = entry(&mut self.lanes, lane);
         let change = i128::from(stored_bytes) - i128::from(marks.stored_bytes);
         if change != 0 {
-            let at = posting.effective_time(at).max(marks.changed_at).max(self.created_at.unwrap_or_default());
+            let at =
+                posting.effective_time(at).max(marks.changed_at).max(self.created_at.unwrap_or_default());
             (marks.stored_bytes, marks.changed_at) = (stored_bytes, at);
             entry(&mut self.months, Month::of(at)).storage.add(LevelChanges::new(change, at));
             posting.add_level_change(tenant, Level::Storage, change, at);
@@ -162,7 +163,12 @@ impl Streams {
     }
 
     /// Applies a lane reading. Returns the ingress or transfer bytes that it adds.
-    pub fn apply_reading(&mut self, scan: ShardScan, reading: &v1::LaneReading, posting: &mut Posting<'_, '_>) -> u64 {
+    pub fn apply_reading(
+        &mut self,
+        scan: ShardScan,
+        reading: &v1::LaneReading,
+        posting: &mut Posting<'_, '_>,
+    ) -> u64 {
         let key = (TenantId(reading.tenant), StreamId(reading.stream));
         let (origin, partition) = (scan.shard.origin, Partition(reading.partition));
         let stream = self.table.entry(key);
@@ -252,7 +258,10 @@ impl Streams {
         if self.detail_from < Some(month) {
             self.detail_from = Some(month);
             self.principals.clear();
-            self.table.rows.iter_mut().for_each(|stream| stream.months.retain(|(entry_month, _)| *entry_month >= month));
+            self.table
+                .rows
+                .iter_mut()
+                .for_each(|stream| stream.months.retain(|(entry_month, _)| *entry_month >= month));
         }
     }
 
@@ -268,11 +277,13 @@ impl Streams {
         for (key, stream) in self.table.range((tenant, StreamId(0))..=(tenant, StreamId(u64::MAX))) {
             let (_, id) = split_key(*key);
             if let Some(created_at) = stream.created_at {
-                let lifetime_ms = stream.deleted_at.unwrap_or(until).min(until).0.saturating_sub(created_at.max(from).0);
+                let lifetime_ms =
+                    stream.deleted_at.unwrap_or(until).min(until).0.saturating_sub(created_at.max(from).0);
                 row(id, None, Meter::Streams, Counted::from(lifetime_ms / SECOND));
             }
             let later_months = &stream.months[stream.months.partition_point(|(other, _)| *other < month)..];
-            let stored_bytes: i128 = stream.lanes.iter().map(|(_, marks)| i128::from(marks.stored_bytes)).sum();
+            let stored_bytes: i128 =
+                stream.lanes.iter().map(|(_, marks)| i128::from(marks.stored_bytes)).sum();
             let level = stored_bytes - later_months.iter().map(|(_, used)| used.storage.net).sum::<i128>();
             let used = later_months.first().filter(|(first, _)| *first == month).map(|(_, used)| used);
             row(

@@ -12,10 +12,10 @@ use meridian_types::{NodeId, Origin, ShardId, Timestamp};
 use meridian_wire::v1::usage_frame::Frame;
 use meridian_wire::{Message as _, v1};
 
-use crate::ledger::Ledger;
 use crate::facts::Facts;
+use crate::ledger::Ledger;
 use crate::region::RegionLedger;
-use crate::time::{MAX_CLOCK_LEAD_MS, DAY, MINUTE, SECOND, Windows, after, before};
+use crate::time::{DAY, MAX_CLOCK_LEAD_MS, MINUTE, SECOND, Windows, after, before};
 
 /// The size limit for the facts in one frame. A larger fact gets its own frame.
 const MAX_FRAME_BYTES: usize = 200_000;
@@ -75,17 +75,27 @@ impl UsageWriter {
         let mut frames: Vec<Frame> = seal.map(Frame::Seal).into_iter().collect();
         frames.extend(fact_frames(ledger.facts(), &view.outbox).into_iter().map(Frame::Facts));
         if has_present {
-            frames.extend(lifecycle_frames(ledger.facts(), view, region.lifecycle_through).into_iter().map(Frame::Lives));
+            frames.extend(
+                lifecycle_frames(ledger.facts(), view, region.lifecycle_through)
+                    .into_iter()
+                    .map(Frame::Lives),
+            );
         }
         frames.into_iter().map(|frame| v1::UsageFrame { frame: Some(frame) }).collect()
     }
 
-    fn next_seal(&mut self, region: &RegionLedger, view: &UsageWriterView, now: Timestamp) -> Option<v1::WindowSeal> {
+    fn next_seal(
+        &mut self,
+        region: &RegionLedger,
+        view: &UsageWriterView,
+        now: Timestamp,
+    ) -> Option<v1::WindowSeal> {
         let windows = Windows::new(view.metering.window_ms).unwrap_or_default();
         let elapsed = u64::try_from(view.elapsed.as_millis()).unwrap_or(u64::MAX);
         let present = self.estimate_present(region, view, now, elapsed, windows)?;
         let jumped = |(previous, previous_elapsed): (Timestamp, u64)| {
-            after(previous, elapsed.saturating_sub(previous_elapsed)).0.abs_diff(present.0) > MAX_CLOCK_LEAD_MS
+            after(previous, elapsed.saturating_sub(previous_elapsed)).0.abs_diff(present.0)
+                > MAX_CLOCK_LEAD_MS
         };
         if self.last_step.replace((present, elapsed)).is_none_or(jumped) {
             self.steady_since = elapsed;
@@ -174,10 +184,13 @@ fn fact_frames(recorded: &Facts, outbox: &[Arc<v1::BillingFact>]) -> Vec<v1::Bil
 /// Packs the stream creations and deletions of the facts after `written_through` into frames. Times are clamped to the
 /// region's creation.
 fn lifecycle_frames(facts: &Facts, view: &UsageWriterView, written_through: u64) -> Vec<v1::StreamLives> {
-    let Some(since) = facts.region_since(view.origin.region).filter(|_| facts.applied_through() > written_through) else {
+    let Some(since) =
+        facts.region_since(view.origin.region).filter(|_| facts.applied_through() > written_through)
+    else {
         return Vec::new();
     };
-    let (mut rest, mut after_fact, mut frames) = (facts.lifecycle_events_after(written_through), written_through, Vec::new());
+    let (mut rest, mut after_fact, mut frames) =
+        (facts.lifecycle_events_after(written_through), written_through, Vec::new());
     loop {
         let (chunk, later) = rest.split_at(rest.len().min(MAX_LIVES_PER_FRAME));
         // Deleting a tenant may delete more streams than fit in a frame. That fact is complete only with the last of

@@ -47,7 +47,8 @@ pub async fn run_quota_sync(meter: UsageMeter) {
 }
 
 async fn run_quota_sharing(meter: &UsageMeter) {
-    let (mut changed, mut version, mut sharing) = (meter.catalog().watch_applied(), None, ShareState::default());
+    let (mut changed, mut version, mut sharing) =
+        (meter.catalog().watch_applied(), None, ShareState::default());
     let mut ticker = interval(REPORT_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -105,7 +106,8 @@ fn apply_quotas(meter: &UsageMeter, state: &Catalog) {
 
 /// Computes this node's share of each limit, and reports its demand to the other nodes.
 fn share_quotas(meter: &UsageMeter, sharing: &mut ShareState) {
-    let (table, self_id, home) = (meter.gateway().quota_table(), meter.local_node().node, meter.host().local_origin().region);
+    let (table, self_id, home) =
+        (meter.gateway().quota_table(), meter.local_node().node, meter.host().local_origin().region);
     let (accounts, peer_demands, now) = (table.accounts(), table.peer_demands(), table.now());
     let elapsed = now.saturating_sub(std::mem::replace(&mut sharing.last_round, now));
     let state = meter.catalog().state();
@@ -175,7 +177,8 @@ async fn run_ledger_polling(meter: &UsageMeter) {
 async fn read_ledger(meter: &UsageMeter, accounts: &Accounts) -> Result<(), meridian_wire::ApiError> {
     let mut allowances: Vec<(TenantId, Arc<Allowance>)> = Vec::new();
     for (tenant, account) in &accounts.tenants {
-        let limits = [LimitKind::Stored, LimitKind::Mirrored].into_iter().filter_map(|limit| account.allowance(limit));
+        let limits =
+            [LimitKind::Stored, LimitKind::Mirrored].into_iter().filter_map(|limit| account.allowance(limit));
         allowances.extend(limits.map(|allowance| (*tenant, allowance.clone())));
     }
     if allowances.is_empty() {

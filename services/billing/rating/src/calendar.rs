@@ -31,10 +31,7 @@ pub enum DateError {
     Day(String),
     /// The day is out of range for its month.
     #[error("invalid day {day}: {month} has {} days", month.length())]
-    NoSuchDay {
-        month: Month,
-        day: u32,
-    },
+    NoSuchDay { month: Month, day: u32 },
 }
 
 impl Month {

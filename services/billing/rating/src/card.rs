@@ -99,7 +99,9 @@ impl Card {
     }
 
     pub(crate) fn period(&self, day: Day) -> Option<&Period> {
-        self.periods.get(self.periods.partition_point(|period| period.until < day)).filter(|period| period.from <= day)
+        self.periods
+            .get(self.periods.partition_point(|period| period.until < day))
+            .filter(|period| period.from <= day)
     }
 
     /// Rejects `new` if it would change the charges of `billed` or an earlier month. Days that had no prices may gain
@@ -116,7 +118,8 @@ impl Card {
             return reject(description, "create a separate rate card for the new currency".to_owned());
         }
 
-        let boundaries = self.periods.iter().chain(&new.periods).flat_map(|entry| [entry.from, entry.until.next()]);
+        let boundaries =
+            self.periods.iter().chain(&new.periods).flat_map(|entry| [entry.from, entry.until.next()]);
         let change = |day: Day| match (self.period(day), new.period(day)) {
             (Some(_), None) => Some("the prices are removed".to_owned()),
             (old, Some(new)) if old.map_or(FixedPoint::ZERO, |old| old.minimum) != new.minimum => {
@@ -131,21 +134,26 @@ impl Card {
         if let Some((day, description)) =
             boundaries.filter(|day| *day <= last).filter_map(|day| Some((day, change(day)?))).min()
         {
-            let remedy =
-                format!("leave those days unchanged, and add a period with `from = {first_open_day}` or later");
+            let remedy = format!(
+                "leave those days unchanged, and add a period with `from = {first_open_day}` or later"
+            );
             return reject(format!("{description} on {day}"), remedy);
         }
 
-        let ended_commitments = |card: &Self| card.commitments.iter().filter(|entry| entry.until <= last).cloned().collect();
+        let ended_commitments =
+            |card: &Self| card.commitments.iter().filter(|entry| entry.until <= last).cloned().collect();
         if let Some(name) = first_difference(ended_commitments(self), ended_commitments(new)) {
             return reject(format!("commitment {name:?} changes"), "leave it unchanged".to_owned());
         }
         let started_credits = |card: &Self| {
             let started_credits = card.credits.iter().filter(|entry| entry.from <= last);
-            started_credits.map(|entry| DatedAmount { until: entry.until.min(last), ..entry.clone() }).collect()
+            started_credits
+                .map(|entry| DatedAmount { until: entry.until.min(last), ..entry.clone() })
+                .collect()
         };
         if let Some(name) = first_difference(started_credits(self), started_credits(new)) {
-            let remedy = format!("leave it unchanged, and add another credit with `from = {first_open_day}` or later");
+            let remedy =
+                format!("leave it unchanged, and add another credit with `from = {first_open_day}` or later");
             return reject(format!("credit {name:?} changes"), remedy);
         }
         Ok(())

@@ -84,7 +84,9 @@ impl FromStr for Currency {
         let mut currencies = CODES
             .iter()
             .flat_map(|&(decimals, codes)| codes.split(' ').map(move |code| Self { code, decimals }));
-        currencies.find(|currency| currency.code.eq_ignore_ascii_case(text)).ok_or_else(|| CurrencyError(text.to_owned()))
+        currencies
+            .find(|currency| currency.code.eq_ignore_ascii_case(text))
+            .ok_or_else(|| CurrencyError(text.to_owned()))
     }
 }
 

@@ -62,7 +62,8 @@ pub fn parse_amount(text: &str) -> Result<Decimal, AmountError> {
     if scale > i64::from(MAX_DIGITS) || digits.len() > 28 {
         return Err(too_many_digits());
     }
-    let magnitude = digits.parse::<i128>().map_err(|_| too_many_digits())? * 10i128.pow((-scale).max(0) as u32);
+    let magnitude =
+        digits.parse::<i128>().map_err(|_| too_many_digits())? * 10i128.pow((-scale).max(0) as u32);
     let signed = if base.starts_with('-') { -magnitude } else { magnitude };
     Decimal::try_from_i128_with_scale(signed, scale.max(0) as u32).map_err(|_| too_many_digits())
 }
@@ -85,7 +86,8 @@ impl FromStr for FixedPoint {
 
     fn from_str(text: &str) -> Result<Self, AmountError> {
         let number = parse_amount(text)?;
-        let magnitude = u128::try_from(number.mantissa()).map_err(|_| AmountError::Negative(text.to_owned()))?;
+        let magnitude =
+            u128::try_from(number.mantissa()).map_err(|_| AmountError::Negative(text.to_owned()))?;
         Ok(Self(magnitude * 10u128.pow(MAX_DIGITS - number.scale())))
     }
 }
@@ -104,7 +106,11 @@ pub(crate) fn format_decimal(whole: u128, fraction: u128, places: u32) -> String
 
 /// Returns `number × numerator / denominator`, rounded down and saturating. Returns 0 if `denominator` is 0.
 pub fn scaled(number: u128, numerator: u128, denominator: u128) -> u128 {
-    if denominator == 0 { 0 } else { mul_div(number, numerator, denominator).map_or(u128::MAX, |(quotient, _)| quotient) }
+    if denominator == 0 {
+        0
+    } else {
+        mul_div(number, numerator, denominator).map_or(u128::MAX, |(quotient, _)| quotient)
+    }
 }
 
 /// The quotient and the remainder of `a × b / divisor`, if the quotient fits.
@@ -145,11 +151,13 @@ impl ExactSum {
 
     /// Adds `price × count / divisor`.
     pub(crate) fn add_fraction(&mut self, price: FixedPoint, count: u128) {
-        self.units = self.units.zip(mul_div(price.0, count, self.divisor)).and_then(|(units, (quotient, leftover))| {
-            let remainder = self.remainder + leftover;
-            self.remainder = remainder % self.divisor;
-            units.checked_add(quotient)?.checked_add(remainder / self.divisor)
-        });
+        self.units = self.units.zip(mul_div(price.0, count, self.divisor)).and_then(
+            |(units, (quotient, leftover))| {
+                let remainder = self.remainder + leftover;
+                self.remainder = remainder % self.divisor;
+                units.checked_add(quotient)?.checked_add(remainder / self.divisor)
+            },
+        );
     }
 
     /// Adds `price × times`.
@@ -161,7 +169,8 @@ impl ExactSum {
     pub(crate) fn rounded(self, decimals: u32) -> Option<i128> {
         let (units, step) = (self.units?, 10u128.pow(MAX_DIGITS - decimals));
         let (steps, leftover) = (units / step, units % step);
-        let round_up = leftover > step / 2 || (leftover == step / 2 && (self.remainder > 0 || steps % 2 == 1));
+        let round_up =
+            leftover > step / 2 || (leftover == step / 2 && (self.remainder > 0 || steps % 2 == 1));
         i128::try_from(steps + u128::from(round_up)).ok()
     }
 }

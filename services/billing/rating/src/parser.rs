@@ -4,12 +4,12 @@ use meridian_types::RegionName;
 use toml::de::DeTable;
 
 use crate::calendar::{Day, Month};
-use crate::card::{Card, CardError, Period, DatedAmount, Prices};
+use crate::card::{Card, CardError, DatedAmount, Period, Prices};
 use crate::currency::Currency;
 use crate::exact::FixedPoint;
 use crate::meter::Meter;
 use crate::money::Amount;
-use crate::price::{PricingModel, Price, Tier};
+use crate::price::{Price, PricingModel, Tier};
 use crate::section::{Section, error_at};
 use crate::unit::Unit;
 
@@ -117,8 +117,11 @@ fn parse_prices(period: &Section) -> Result<[Prices; Meter::ALL.len()], CardErro
                 format!("invalid unit {unit:?} for {meter}: expected {}", Unit::choices(meter)),
             )
         })?;
-        let price =
-            Price { unit, free: section.get("free")?.unwrap_or_default(), model: parse_model(&section, unit)? };
+        let price = Price {
+            unit,
+            free: section.get("free")?.unwrap_or_default(),
+            model: parse_model(&section, unit)?,
+        };
         if prices[meter as usize].insert(region.clone(), price).is_some() {
             let region_suffix = region.map(|region| format!(" in {region}")).unwrap_or_default();
             let message =
@@ -145,7 +148,9 @@ fn parse_model(price: &Section, unit: Unit) -> Result<PricingModel, CardError> {
         Err(price.error(key, format!("a {name} price cannot have `{key}`; {remedy}")))
     };
     match name.as_str() {
-        "flat" => allow_only(&["price"]).and_then(|()| price.require("price", "0.05")).map(PricingModel::Flat),
+        "flat" => {
+            allow_only(&["price"]).and_then(|()| price.require("price", "0.05")).map(PricingModel::Flat)
+        }
         "graduated" => allow_only(&["tiers"]).and_then(|()| parse_tiers(price)).map(PricingModel::Graduated),
         "volume" => allow_only(&["tiers"]).and_then(|()| parse_tiers(price)).map(PricingModel::Volume),
         "package" => {
@@ -199,8 +204,11 @@ fn parse_tiers(price: &Section) -> Result<Vec<Tier>, CardError> {
             return Err(tier.error("up_to", problem));
         }
         let flat = tier.get("flat")?;
-        let price =
-            if flat.is_some() { tier.get("price")?.unwrap_or_default() } else { tier.require("price", "0.05")? };
+        let price = if flat.is_some() {
+            tier.get("price")?.unwrap_or_default()
+        } else {
+            tier.require("price", "0.05")?
+        };
         tiers.push(Tier { up_to, price, flat_fee: flat.unwrap_or_default() });
         start = up_to.unwrap_or(start);
     }
@@ -219,12 +227,13 @@ fn parse_dated_amounts<'a>(
         let amount = currency.parse(&section.require::<String>("amount", "100")?);
         let amount = amount.map_err(|error| section.error("amount", format!("`amount`: {error}")))?;
         if amount <= Amount::ZERO {
-            return Err(section.error("amount", format!("the `amount` of {description} must be greater than 0")));
+            return Err(
+                section.error("amount", format!("the `amount` of {description} must be greater than 0"))
+            );
         }
         if entries.iter().any(|(other, _)| other.name == name) {
-            return Err(
-                section.error("name", format!("{description} named {name:?} already exists; choose another name"))
-            );
+            return Err(section
+                .error("name", format!("{description} named {name:?} already exists; choose another name")));
         }
         entries.push((DatedAmount { name, from, until, amount }, section));
     }
@@ -259,8 +268,10 @@ fn parse_commitments(card: &Section, currency: Currency) -> Result<Vec<DatedAmou
 }
 
 fn parse_credits(card: &Section, currency: Currency) -> Result<Vec<DatedAmount>, CardError> {
-    let mut entries: Vec<DatedAmount> =
-        parse_dated_amounts(card, "credit", "a credit", currency)?.into_iter().map(|(entry, _)| entry).collect();
+    let mut entries: Vec<DatedAmount> = parse_dated_amounts(card, "credit", "a credit", currency)?
+        .into_iter()
+        .map(|(entry, _)| entry)
+        .collect();
     entries.sort_by(|a, b| (a.until, &a.name).cmp(&(b.until, &b.name)));
     Ok(entries)
 }

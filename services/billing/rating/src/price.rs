@@ -47,7 +47,8 @@ impl Price {
         let (mut cost, mut steps) = (ExactSum::with_divisor(size), Vec::new());
 
         let free = self.free.times(size);
-        let [from, to, month_total] = [used.from, used.to, used.month_total].map(|counted| counted.saturating_sub(free));
+        let [from, to, month_total] =
+            [used.from, used.to, used.month_total].map(|counted| counted.saturating_sub(free));
         if used.from < free {
             steps.push(format!("{} free", format_quantity(used.to.min(free) - used.from)));
         }

@@ -152,15 +152,18 @@ impl Card {
             // The month's minimum is already invoiced, and further usage first uses up the shortfall that was paid.
             let covered = used.min(invoiced.shortfall);
             if covered > Amount::ZERO {
-                let step =
-                    format!("{} was invoiced beyond usage before the restore", format_amount(invoiced.shortfall));
+                let step = format!(
+                    "{} was invoiced beyond usage before the restore",
+                    format_amount(invoiced.shortfall)
+                );
                 charges.push(month_charge(Item::Minimum, -covered, step));
             }
             invoiced.usage + used.max(invoiced.shortfall)
         } else {
             let minimum = if terms == Terms::UsageOnly { Amount::ZERO } else { self.minimum(month)? };
             if used < minimum {
-                let step = format!("minimum of {}, less {} for usage", format_amount(minimum), format_amount(used));
+                let step =
+                    format!("minimum of {}, less {} for usage", format_amount(minimum), format_amount(used));
                 charges.push(month_charge(Item::Minimum, minimum - used, step));
             }
             used.max(minimum)
@@ -172,7 +175,8 @@ impl Card {
             Terms::UsageOnly => false,
         });
         if let Some(commitment) = due {
-            let earlier_months = carry_over.spent.range((currency, commitment.from.month())..(currency, month));
+            let earlier_months =
+                carry_over.spent.range((currency, commitment.from.month())..(currency, month));
             let total_spent = spent + earlier_months.map(|(_, spent)| *spent).sum();
             if total_spent < commitment.amount {
                 let step = format!(
@@ -181,7 +185,11 @@ impl Card {
                     commitment.from,
                     format_amount(total_spent)
                 );
-                charges.push(month_charge(Item::Commitment(commitment.name.clone()), commitment.amount - total_spent, step));
+                charges.push(month_charge(
+                    Item::Commitment(commitment.name.clone()),
+                    commitment.amount - total_spent,
+                    step,
+                ));
                 // If the organisation stays after all, the commitment's last month must not bill this again.
                 if last_day < commitment.until {
                     spent += commitment.amount - total_spent;
@@ -200,7 +208,11 @@ impl Card {
             if applied > Amount::ZERO {
                 *credit_used += applied;
                 owed = owed - applied;
-                let step = format!("of {}; {} is left", format_amount(credit.amount), format_amount(credit.amount - *credit_used));
+                let step = format!(
+                    "of {}; {} is left",
+                    format_amount(credit.amount),
+                    format_amount(credit.amount - *credit_used)
+                );
                 charges.push(month_charge(Item::Credit(credit.name.clone()), -applied, step));
             }
         }
@@ -254,8 +266,11 @@ impl Card {
             let mut ranges: BTreeMap<Option<&str>, UsageRange> = BTreeMap::new();
             for (&region, days) in regions {
                 let is_regional = has_regional_price(prices, region);
-                let sum =
-                    ranges.entry(is_regional.then_some(region)).or_insert(UsageRange { from: 0, to: 0, month_total: 0 });
+                let sum = ranges.entry(is_regional.then_some(region)).or_insert(UsageRange {
+                    from: 0,
+                    to: 0,
+                    month_total: 0,
+                });
                 let add = |sum: Counted, days: &[Counted]| {
                     days.iter()
                         .try_fold(sum, |sum, day| sum.checked_add(*day))
@@ -277,7 +292,14 @@ impl Card {
                     }
                 };
                 let used = Some((range.to - range.from, unit));
-                charges.push(Charge { item: Item::Usage(meter, region), first_day, last_day, used, amount, steps });
+                charges.push(Charge {
+                    item: Item::Usage(meter, region),
+                    first_day,
+                    last_day,
+                    used,
+                    amount,
+                    steps,
+                });
             }
         }
         Ok(())

@@ -35,11 +35,15 @@ impl<'a> Section<'a> {
         let unknown = table.keys().filter(|key| !keys.contains(&&**key.get_ref()));
         if let Some(key) = unknown.min_by_key(|key| key.span().start) {
             let name: &str = key.get_ref();
-            let suggestion =
-                keys.iter().find(|valid_key| strsim::damerau_levenshtein(valid_key, &name.to_lowercase()) <= 1);
+            let suggestion = keys
+                .iter()
+                .find(|valid_key| strsim::damerau_levenshtein(valid_key, &name.to_lowercase()) <= 1);
             let remedy = match suggestion {
                 Some(suggestion) => format!("did you mean `{suggestion}`?"),
-                None => format!("valid keys are {}", listed(keys.iter().map(|valid_key| format!("`{valid_key}`")))),
+                None => format!(
+                    "valid keys are {}",
+                    listed(keys.iter().map(|valid_key| format!("`{valid_key}`")))
+                ),
             };
             return Err(error_at(
                 text,
@@ -84,13 +88,21 @@ impl<'a> Section<'a> {
     /// Parses a required value.
     pub(crate) fn require<T: FromStr<Err: Display>>(&self, key: &str, example: &str) -> Result<T, CardError> {
         let missing = || {
-            self.error(key, format!("{} requires `{key}`; for example, add `{key} = {example}`", self.description))
+            self.error(
+                key,
+                format!("{} requires `{key}`; for example, add `{key} = {example}`", self.description),
+            )
         };
         self.get(key)?.ok_or_else(missing)
     }
 
     /// Returns the tables under `key`, which may be an array of tables or a single table.
-    pub(crate) fn list(&self, key: &str, description: &'static str, keys: &[&str]) -> Result<Vec<Self>, CardError> {
+    pub(crate) fn list(
+        &self,
+        key: &str,
+        description: &'static str,
+        keys: &[&str],
+    ) -> Result<Vec<Self>, CardError> {
         let section =
             |value: &'a Spanned<DeValue<'a>>| match value.get_ref() {
                 DeValue::Table(table) => Self::new(self.text, table, value.span().start, description, keys),

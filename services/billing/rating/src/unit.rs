@@ -73,7 +73,8 @@ impl Unit {
             Meter::Requests => (&REQUESTS, text, None),
             Meter::Storage | Meter::Streams => {
                 let (name, span) = text.split_once('-')?;
-                let span = TimeUnit::ALL.into_iter().find(|candidate| candidate.as_str() == singular(span))?;
+                let span =
+                    TimeUnit::ALL.into_iter().find(|candidate| candidate.as_str() == singular(span))?;
                 (if meter == Meter::Storage { &BYTES } else { &STREAMS }, name, Some(span))
             }
         };

@@ -119,14 +119,17 @@ impl SinkConfig {
     fn read(name: &str, mut reader: TableReader<'_>) -> Result<Self, String> {
         let kind = required("kind", reader.text("kind")?)?;
         let destination = match kind.as_str() {
-            "webhook" => {
-                Destination::Http(reader.url()?, HttpKind::Webhook(reader.number("batch", 1000)?.map_or(1, usize::from)))
-            }
+            "webhook" => Destination::Http(
+                reader.url()?,
+                HttpKind::Webhook(reader.number("batch", 1000)?.map_or(1, usize::from)),
+            ),
             "stripe" => {
                 let (url, mapping) = (reader.url()?, reader.mapping(Some("stripe-customer"))?);
                 Destination::Http(url, HttpKind::Stripe(ServiceMapping { units: reader.units()?, ..mapping }))
             }
-            "lago" => Destination::Http(reader.url()?, HttpKind::Lago(reader.mapping(Some("lago-subscription"))?)),
+            "lago" => {
+                Destination::Http(reader.url()?, HttpKind::Lago(reader.mapping(Some("lago-subscription"))?))
+            }
             "openmeter" => Destination::Http(reader.url()?, HttpKind::OpenMeter(reader.mapping(None)?)),
             "postgres" => Destination::Postgres(reader.database()?),
             _ => return Err("kind must be webhook, stripe, lago, openmeter or postgres".to_owned()),
@@ -152,7 +155,9 @@ impl SinkConfig {
             crl: None,
         };
         reader.finish()?;
-        if secret.is_none() && !matches!(destination, Destination::Postgres(_) | Destination::Http(_, HttpKind::OpenMeter(_))) {
+        if secret.is_none()
+            && !matches!(destination, Destination::Postgres(_) | Destination::Http(_, HttpKind::OpenMeter(_)))
+        {
             return Err("a secret is required: set secret_file or secret_variable".to_owned());
         }
         let (since, meters) = (since.unwrap_or_default(), meters.unwrap_or(Meter::ALL.into()));
@@ -193,7 +198,9 @@ impl TableReader<'_> {
 
     /// Takes a value that is safe to use unescaped in a file name, a URL or SQL.
     fn identifier(&mut self, key: &'static str, symbols: &str) -> Result<Option<String>, String> {
-        let is_allowed = |character: char| character.is_ascii_lowercase() || character.is_ascii_digit() || symbols.contains(character);
+        let is_allowed = |character: char| {
+            character.is_ascii_lowercase() || character.is_ascii_digit() || symbols.contains(character)
+        };
         self.take(
             key,
             &format!("1 to 63 characters: lowercase letters, digits or any of \"{symbols}\""),
@@ -255,8 +262,9 @@ impl TableReader<'_> {
             let meter: Meter = meter.parse().ok()?;
             Some((meter, Unit::parse(meter, unit.as_str()?)?))
         };
-        let units =
-            self.take("units", expected, |value| value.as_table()?.iter().map(read).collect::<Option<Vec<_>>>())?;
+        let units = self.take("units", expected, |value| {
+            value.as_table()?.iter().map(read).collect::<Option<Vec<_>>>()
+        })?;
         Ok(units.unwrap_or_default())
     }
 

@@ -5,12 +5,12 @@ use meridian_types::{Clock as _, SystemClock};
 
 use crate::config::SinkConfig;
 use crate::error::SinkError;
+use crate::outcome::{DeliveryError, Eligibility};
 use crate::position::Position;
 use crate::receiver::Receiver;
 use crate::record::Record;
+use crate::retry::{Retry, SinkEvent};
 use crate::retry_file::{DeferredRecord, RetryFile};
-use crate::retry::{SinkEvent, Retry};
-use crate::outcome::{Eligibility, DeliveryError};
 
 /// How long after its day usage without an organisation is kept. An organisation that gets the tenant on that day pays for the whole
 /// day, and that fact can arrive late from a region that was cut off.
@@ -63,7 +63,11 @@ impl Deliverer<'_> {
     ) -> Result<(), RoundError> {
         let (mut eligible, mut ineligible, mut rejections) = (Vec::new(), Vec::new(), Vec::new());
         let (mut sent, mut skipped, mut unassigned) = (0, 0, Vec::new());
-        let to_deferred = |record: &Record, reason| DeferredRecord { id: record.id.clone(), why: reason, entry: record.entry() };
+        let to_deferred = |record: &Record, reason| DeferredRecord {
+            id: record.id.clone(),
+            why: reason,
+            entry: record.entry(),
+        };
         for (record, eligibility) in records {
             match eligibility {
                 Eligibility::Eligible => eligible.push(record),
@@ -88,10 +92,15 @@ impl Deliverer<'_> {
                     self.retry.record_success().map_err(RoundError::Fatal)?;
                 }
                 (Err(DeliveryError::Retryable { reason, retry_after }), _) => {
-                    self.retry.back_off(SinkError::DeliveryFailed(reason), retry_after).await.map_err(RoundError::Fatal)?;
+                    self.retry
+                        .back_off(SinkError::DeliveryFailed(reason), retry_after)
+                        .await
+                        .map_err(RoundError::Fatal)?;
                     parts.push(part);
                 }
-                (Err(DeliveryError::Rejected(reason)), []) => return Err(RoundError::Fatal(SinkError::DeliveryFailed(reason))),
+                (Err(DeliveryError::Rejected(reason)), []) => {
+                    return Err(RoundError::Fatal(SinkError::DeliveryFailed(reason)));
+                }
                 (Err(DeliveryError::Rejected(reason)), [record]) => {
                     rejections.push(to_deferred(record, reason));
                     if parts.is_empty() {
@@ -117,7 +126,11 @@ impl Deliverer<'_> {
         self.commit_position(to, sent, skipped)
     }
 
-    fn set_aside(&self, rejections: &mut Vec<DeferredRecord>, rejected_file: &RetryFile) -> Result<(), RoundError> {
+    fn set_aside(
+        &self,
+        rejections: &mut Vec<DeferredRecord>,
+        rejected_file: &RetryFile,
+    ) -> Result<(), RoundError> {
         rejected_file.add(rejections).map_err(RoundError::Fatal)?;
         let records = rejections.len();
         if let Some(DeferredRecord { id, why: reason, .. }) = rejections.drain(..).next() {

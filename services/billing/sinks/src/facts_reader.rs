@@ -3,14 +3,14 @@
 
 use std::collections::BTreeMap;
 
-use meridian_ledger::{Ledger, Facts};
+use meridian_ledger::{Facts, Ledger};
 use meridian_types::{Offset, Origin};
 use meridian_wire::v1::usage_frame::Frame;
 use meridian_wire::{Message as _, v1};
 
 use crate::error::SinkError;
 use crate::ledger::out_of_order;
-use crate::source::{StreamExtent, Source, read_chunk};
+use crate::source::{Source, StreamExtent, read_chunk};
 
 #[derive(Default)]
 pub(crate) struct FactsReader {
@@ -33,7 +33,9 @@ impl FactsReader {
                     if let Ok(v1::UsageFrame { frame: Some(Frame::Facts(_)) }) =
                         v1::UsageFrame::decode(&*value)
                     {
-                        self.ledger.apply(merged_origin, self.ledger.next_offset(merged_origin), &value).map_err(out_of_order)?;
+                        self.ledger
+                            .apply(merged_origin, self.ledger.next_offset(merged_origin), &value)
+                            .map_err(out_of_order)?;
                     }
                     *next = offset.plus(1);
                 }

@@ -13,13 +13,13 @@ use tokio::time::sleep;
 use crate::delivery::{Deliverer, RoundError};
 use crate::error::SinkError;
 use crate::facts_reader::FactsReader;
-use crate::position::{LanePosition, RestoreRepair, Position};
+use crate::outcome::Eligibility;
+use crate::position::{LanePosition, Position, RestoreRepair};
 use crate::record::{Entry, Record, UsageEntry};
-use crate::retry_file::{DeferredRecord, RetryFile};
 use crate::restore;
 use crate::retry::SinkEvent;
-use crate::source::{StreamExtent, Source, read_chunk};
-use crate::outcome::Eligibility;
+use crate::retry_file::{DeferredRecord, RetryFile};
+use crate::source::{Source, StreamExtent, read_chunk};
 
 /// The maximum number of records processed between position writes, including those that need no request.
 const MAX_RECORDS_PER_STEP: usize = 1000;
@@ -71,7 +71,9 @@ impl<'a, S: Source> Follower<'a, S> {
         let extent = self.refresh_extent().await?;
         // An empty delivery lets a receiver that stores the position report a different one, before any frames are
         // applied needlessly.
-        self.deliverer.deliver(&extent.cluster, Vec::new(), self.deliverer.position.clone(), &self.rejected_file).await?;
+        self.deliverer
+            .deliver(&extent.cluster, Vec::new(), self.deliverer.position.clone(), &self.rejected_file)
+            .await?;
         if !self.has_retried_rejected {
             self.retry_rejected(&extent).await?;
             self.has_retried_rejected = true;
@@ -112,7 +114,12 @@ impl<'a, S: Source> Follower<'a, S> {
         Ok(extent)
     }
 
-    async fn follow_lane(&mut self, extent: &StreamExtent, origin: Origin, end: Offset) -> Result<(), RoundError> {
+    async fn follow_lane(
+        &mut self,
+        extent: &StreamExtent,
+        origin: Origin,
+        end: Offset,
+    ) -> Result<(), RoundError> {
         while self.ledger.next_offset(origin) < end {
             let frames = read_chunk(self.source, extent, origin, self.ledger.next_offset(origin), end).await;
             for (offset, value) in frames.map_err(RoundError::Source)? {
@@ -129,14 +136,16 @@ impl<'a, S: Source> Follower<'a, S> {
                     // apply them in order.
                     return Err(RoundError::PositionMoved);
                 }
-                let done = if offset == lane_position.next { lane_position.done.min(entries.len()) } else { 0 };
+                let done =
+                    if offset == lane_position.next { lane_position.done.min(entries.len()) } else { 0 };
                 let lane = |sent_count| match done + sent_count {
                     all if all == entries.len() => LanePosition { origin, next: offset.plus(1), done: 0 },
                     done => LanePosition { origin, next: offset, done },
                 };
                 let remaining = &entries[done..];
-                if let Err(error) =
-                    self.send(extent, remaining, None, |position, sent_count| position.set(lane(sent_count))).await
+                if let Err(error) = self
+                    .send(extent, remaining, None, |position, sent_count| position.set(lane(sent_count)))
+                    .await
                 {
                     // The ledger includes a frame that was not fully delivered, so rebuild it.
                     self.ledger = Ledger::default();
@@ -152,7 +161,11 @@ impl<'a, S: Source> Follower<'a, S> {
         Ok(())
     }
 
-    async fn send_restore_adjustments(&mut self, extent: &StreamExtent, repair: RestoreRepair) -> Result<(), RoundError> {
+    async fn send_restore_adjustments(
+        &mut self,
+        extent: &StreamExtent,
+        repair: RestoreRepair,
+    ) -> Result<(), RoundError> {
         let RestoreRepair { origin, until, done } = repair;
         let used = restore::adjustments(self.source, extent, &self.deliverer.position, repair).await;
         let entries: Vec<Entry> =
@@ -205,8 +218,11 @@ impl<'a, S: Source> Follower<'a, S> {
     ) -> Result<(), RoundError> {
         let mut records = records.peekable();
         while records.peek().is_some() {
-            let entries: Result<Vec<Entry>, _> =
-                records.by_ref().take(MAX_RECORDS_PER_STEP).map(|deferred| deferred.map(|record| record.entry)).collect();
+            let entries: Result<Vec<Entry>, _> = records
+                .by_ref()
+                .take(MAX_RECORDS_PER_STEP)
+                .map(|deferred| deferred.map(|record| record.entry))
+                .collect();
             self.send(extent, &entries.map_err(RoundError::Fatal)?, rejected_file, |_, _| {}).await?;
         }
         Ok(())
@@ -226,11 +242,16 @@ impl<'a, S: Source> Follower<'a, S> {
             let eligibility = self.deliverer.classify(&record);
             eligible_count += usize::from(eligibility == Eligibility::Eligible);
             records.push((record, eligibility));
-            if eligible_count == self.deliverer.receiver.batch_size() || records.len() == MAX_RECORDS_PER_STEP || sent_count == entries.len() {
+            if eligible_count == self.deliverer.receiver.batch_size()
+                || records.len() == MAX_RECORDS_PER_STEP
+                || sent_count == entries.len()
+            {
                 let mut next_position = self.deliverer.position.clone();
                 advance(&mut next_position, sent_count);
                 let rejected_file = rejected_file.unwrap_or(&self.rejected_file);
-                self.deliverer.deliver(&extent.cluster, std::mem::take(&mut records), next_position, rejected_file).await?;
+                self.deliverer
+                    .deliver(&extent.cluster, std::mem::take(&mut records), next_position, rejected_file)
+                    .await?;
                 eligible_count = 0;
             }
         }

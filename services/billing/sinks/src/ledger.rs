@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use meridian_ledger::{LedgerEvent, Ledger, OutOfOrderError};
+use meridian_ledger::{Ledger, LedgerEvent, OutOfOrderError};
 use meridian_sdk::{SdkError, v1};
 use meridian_types::{Offset, Origin};
 
 use crate::error::SinkError;
-use crate::source::{StreamExtent, Source, read_chunk};
+use crate::source::{Source, StreamExtent, read_chunk};
 
 /// Builds a ledger from `system/usage` up to `cut`, or from everything that the region stores. `watcher` receives each
 /// frame's effects.
@@ -41,7 +41,8 @@ pub(crate) async fn build_ledger_to(
     let mut ledger = Ledger::default();
     for (&origin, &end) in ends {
         while ledger.next_offset(origin) < end {
-            for (offset, value) in read_chunk(source, extent, origin, ledger.next_offset(origin), end).await? {
+            for (offset, value) in read_chunk(source, extent, origin, ledger.next_offset(origin), end).await?
+            {
                 ledger.apply_watched(origin, offset, &value, watcher).map_err(out_of_order)?;
             }
         }

@@ -5,30 +5,30 @@
 //! aside. Backlogs are not buffered in memory, sinks never block each other, and secrets are never printed. See
 //! docs/billing/sinks.md.
 
-mod delivery;
 mod config;
+mod delivery;
 mod error;
-mod ledger;
+mod facts_reader;
 mod follower;
 mod http;
-mod facts_reader;
+mod ledger;
+mod outcome;
 mod position;
 mod postgres;
 mod receiver;
 mod record;
-mod retry_file;
 mod restore;
 mod retry;
+mod retry_file;
 mod run;
 mod secret;
 mod source;
 mod state;
-mod outcome;
 
 pub use config::Config;
 pub use error::SinkError;
 pub use ledger::build_ledger;
-pub use retry::{SinkEvent, RunOptions};
+pub use retry::{RunOptions, SinkEvent};
 pub use run::{CheckResult, SinkStatus, check, run, status};
-pub use source::{StreamExtent, Source};
+pub use source::{Source, StreamExtent};
 pub use state::SinkFailure;

@@ -2,12 +2,12 @@
 
 use meridian_types::Timestamp;
 
-use crate::config::{SinkConfig, Destination};
+use crate::config::{Destination, SinkConfig};
 use crate::http::HttpReceiver;
+use crate::outcome::{DeliveryError, Eligibility};
 use crate::position::Position;
 use crate::postgres::Postgres;
 use crate::record::Record;
-use crate::outcome::{Eligibility, DeliveryError};
 
 pub(crate) enum Receiver {
     Http(Box<HttpReceiver>),

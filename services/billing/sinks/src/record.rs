@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use meridian_ledger::{LedgerEvent, Facts};
+use meridian_ledger::{Facts, LedgerEvent};
 use meridian_rating::{Day, Meter};
 use meridian_types::{RegionId, TenantId, Timestamp};
 use meridian_wire::v1;
@@ -219,7 +219,9 @@ mod as_text {
         serializer.collect_str(value)
     }
 
-    pub fn deserialize<'de, T: FromStr<Err: Display>, D: Deserializer<'de>>(deserializer: D) -> Result<T, D::Error> {
+    pub fn deserialize<'de, T: FromStr<Err: Display>, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<T, D::Error> {
         String::deserialize(deserializer)?.parse().map_err(de::Error::custom)
     }
 }

@@ -11,9 +11,9 @@ use meridian_types::TenantId;
 
 use crate::error::SinkError;
 use crate::ledger::build_ledger_to;
-use crate::position::{RestoreRepair, Position};
+use crate::position::{Position, RestoreRepair};
 use crate::record::UsageEntry;
-use crate::source::{StreamExtent, Source};
+use crate::source::{Source, StreamExtent};
 
 /// Computes the adjustments. The result depends only on the position and the repair, so an interrupted run can resume
 /// with the rest.

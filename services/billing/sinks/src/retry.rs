@@ -6,7 +6,7 @@ use meridian_types::{Clock as _, SystemClock};
 use tokio::time::{Instant, sleep};
 
 use crate::error::SinkError;
-use crate::state::{StateFile, SinkFailure};
+use crate::state::{SinkFailure, StateFile};
 
 /// The upper limit on a delay requested by a receiver.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(3600);
@@ -80,7 +80,11 @@ impl Retry<'_> {
     }
 
     /// Records a failure and sleeps until the next attempt is due.
-    pub async fn back_off(&mut self, error: SinkError, retry_after: Option<Duration>) -> Result<(), SinkError> {
+    pub async fn back_off(
+        &mut self,
+        error: SinkError,
+        retry_after: Option<Duration>,
+    ) -> Result<(), SinkError> {
         let (since, failures) = self.failing.unwrap_or((Instant::now(), 0));
         self.failing = Some((since, failures.saturating_add(1)));
         let reason = error.to_string();
@@ -91,7 +95,8 @@ impl Retry<'_> {
         let mut random = [u8::MAX];
         // If randomness is unavailable, the full delay is used.
         let _ = aws_lc_rs::rand::fill(&mut random);
-        let retry_in = self.options.backoff(failures, random[0]) + retry_after.unwrap_or_default().min(MAX_RETRY_AFTER);
+        let retry_in =
+            self.options.backoff(failures, random[0]) + retry_after.unwrap_or_default().min(MAX_RETRY_AFTER);
         if self.options.once.is_some_and(|timeout| since.elapsed() + retry_in > timeout) {
             return Err(error);
         }

@@ -53,7 +53,11 @@ impl RetryFile {
 
     /// Appends the records and syncs them to disk.
     pub fn add(&self, records: &[DeferredRecord]) -> Result<(), SinkError> {
-        if records.is_empty() { Ok(()) } else { self.append(records).map_err(|error| self.file_error(&error)) }
+        if records.is_empty() {
+            Ok(())
+        } else {
+            self.append(records).map_err(|error| self.file_error(&error))
+        }
     }
 
     fn append(&self, records: &[DeferredRecord]) -> io::Result<()> {

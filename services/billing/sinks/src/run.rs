@@ -6,15 +6,15 @@ use futures::future::join_all;
 use meridian_types::Timestamp;
 use serde::Serialize;
 
-use crate::delivery::Deliverer;
 use crate::config::Config;
+use crate::delivery::Deliverer;
 use crate::error::SinkError;
 use crate::follower::Follower;
 use crate::receiver::Receiver;
+use crate::retry::{Retry, RunOptions, SinkEvent};
 use crate::retry_file::RetryFile;
-use crate::retry::{SinkEvent, RunOptions, Retry};
-use crate::source::{StreamExtent, Source, read_chunk};
-use crate::state::{State, StateFile, SinkFailure};
+use crate::source::{Source, StreamExtent, read_chunk};
+use crate::state::{SinkFailure, State, StateFile};
 
 /// Runs the sinks concurrently. The future may be dropped at any time; the next run resends what was in flight. With
 /// [`RunOptions::once`], it finishes and returns the sinks that failed.
@@ -31,8 +31,8 @@ pub async fn run(
     let state = StateFile::open(config)?;
     let mut followers = Vec::new();
     for sink in &config.sinks {
-        let receiver =
-            Receiver::new(sink).map_err(|reason| SinkError::Input(format!("sink {}: {reason}", sink.name)))?;
+        let receiver = Receiver::new(sink)
+            .map_err(|reason| SinkError::Input(format!("sink {}: {reason}", sink.name)))?;
         let retry = Retry { sink: &sink.name, state: &state, options, listener, failing: None };
         let unassigned = RetryFile::unassigned(state.path(), &sink.name);
         let deliverer = Deliverer { sink, receiver, retry, position: state.position(&sink.name), unassigned };
@@ -112,7 +112,8 @@ pub fn status(config: &Config, extent: Option<&StreamExtent>) -> Result<Vec<Sink
         let sink_state = state.sinks.remove(&sink.name).unwrap_or_default();
         let rejected_file = RetryFile::rejected(&config.state, &sink.name);
         let behind = |extent: &StreamExtent| {
-            extent.ends
+            extent
+                .ends
                 .iter()
                 .map(|(origin, end)| end.0.saturating_sub(sink_state.position.lane(*origin).next.0))
                 .sum()

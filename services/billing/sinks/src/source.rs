@@ -107,7 +107,8 @@ impl Source for Client {
                 }
             };
             let value = Box::pin(timeout(READ_TIMEOUT, next)).await;
-            let value = value.map_err(|_| missing_frames(origin, from.plus(values.len() as u64), until))??;
+            let value =
+                value.map_err(|_| missing_frames(origin, from.plus(values.len() as u64), until))??;
             bytes += value.len() + size_of::<Bytes>();
             values.push(value);
         }

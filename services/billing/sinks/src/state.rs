@@ -60,7 +60,9 @@ impl State {
             Err(error) => return Err(SinkError::file(path, &error)),
         };
         if state.version != VERSION {
-            return Err(invalid("the state file was written by a newer release; use that release".to_owned()));
+            return Err(invalid(
+                "the state file was written by a newer release; use that release".to_owned(),
+            ));
         }
         for sink in &config.sinks {
             let initial = SinkState { kind: sink.kind.clone(), ..SinkState::default() };
@@ -100,7 +102,8 @@ impl StateFile {
     pub fn open(config: &Config) -> Result<Self, SinkError> {
         let path = config.state.with_added_extension("lock");
         let file_error = |error| SinkError::file(&path, &error);
-        let lock = OpenOptions::new().create(true).truncate(false).write(true).open(&path).map_err(file_error)?;
+        let lock =
+            OpenOptions::new().create(true).truncate(false).write(true).open(&path).map_err(file_error)?;
         lock.try_lock().map_err(|error| match error {
             TryLockError::WouldBlock => SinkError::Input(format!(
                 "another `meridian sink run` is using {}; stop that process first",

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use meridian_backup::{BackupSummary, StreamEventCount, Location};
+use meridian_backup::{BackupSummary, Location, StreamEventCount};
 use meridian_terminal::exit::{Exit, Outcome};
 use meridian_terminal::{human, output};
 use serde_json::json;
 
-use super::{LocationOutputArgs, RegionArgs, format_streams, streams_json, print_missing, progress_printer, to_failure};
+use super::{
+    LocationOutputArgs, RegionArgs, format_streams, print_missing, progress_printer, streams_json, to_failure,
+};
 
 /// `backup create`.
 #[derive(Debug, clap::Args)]
@@ -26,13 +28,34 @@ pub async fn run(args: Args) -> Outcome {
     let client = args.whom.client(args.to.backups.timeout)?;
     Location::create_dir(&args.to.backups.place).map_err(to_failure)?;
     let location = args.to.backups.location()?;
-    let created =
-        meridian_backup::create(&location, &client, args.full, args.to.backups.timeout, &progress_printer("copied"))
-            .await
-            .map_err(to_failure)?;
-    let BackupSummary { number, cluster, streams, inaccessible_streams, events, new_events, new_bytes, omissions, .. } = created;
+    let created = meridian_backup::create(
+        &location,
+        &client,
+        args.full,
+        args.to.backups.timeout,
+        &progress_printer("copied"),
+    )
+    .await
+    .map_err(to_failure)?;
+    let BackupSummary {
+        number,
+        cluster,
+        streams,
+        inaccessible_streams,
+        events,
+        new_events,
+        new_bytes,
+        omissions,
+        ..
+    } = created;
     print_missing(&omissions);
-    print_warnings(&location, number, &created.deleted, &created.retained_elsewhere, &created.unreachable_regions);
+    print_warnings(
+        &location,
+        number,
+        &created.deleted,
+        &created.retained_elsewhere,
+        &created.unreachable_regions,
+    );
     if args.to.json {
         output::json(&json!({
             "backup": number, "cluster": cluster, "streams": streams, "groups": created.groups, "unseen": inaccessible_streams, "events": events,

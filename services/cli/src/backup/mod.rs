@@ -10,7 +10,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use meridian_backup::{BackupError, StreamEventCount, Location, Progress, StoreErrorKind};
+use meridian_backup::{BackupError, Location, Progress, StoreErrorKind, StreamEventCount};
 use meridian_connect::target::ClusterTarget;
 use meridian_sdk::Client;
 use meridian_terminal::exit::{Exit, Failure, Outcome};
@@ -147,7 +147,10 @@ fn progress_printer(verb: &'static str) -> impl Fn(Progress) + Sync {
 
 /// Formats streams with their event counts, such as `default/orders (4,030 events), …`.
 fn format_streams(streams: &[StreamEventCount]) -> String {
-    let entries = streams.iter().take(MAX_LISTED).map(|entry| format!("{} ({})", entry.stream, human::events(entry.events)));
+    let entries = streams
+        .iter()
+        .take(MAX_LISTED)
+        .map(|entry| format!("{} ({})", entry.stream, human::events(entry.events)));
     let mut names: Vec<String> = entries.collect();
     if streams.len() > MAX_LISTED {
         names.push(format!("and {} more (--json lists all)", streams.len() - MAX_LISTED));

@@ -6,7 +6,7 @@ use std::time::Duration;
 use meridian_backup::{BackupInfo, KeepPolicy, PrunePlan};
 use meridian_terminal::exit::{Exit, Outcome};
 use meridian_terminal::output::Page;
-use meridian_terminal::{human, timestamp, output, prompt};
+use meridian_terminal::{human, output, prompt, timestamp};
 use serde_json::json;
 
 use super::{LocationOutputArgs, streams_json, to_failure};
@@ -79,7 +79,8 @@ fn render_plan(pruning: &PrunePlan) -> Page {
         "{:>6}  {:<20}  {:<12} {:>8} {:>14}",
         "BACKUP", "STARTED", "REGION", "STREAMS", "EVENTS"
     ));
-    for BackupInfo { number, begun_at_ms, region, streams, events, is_complete, is_kept } in &pruning.backups {
+    for BackupInfo { number, begun_at_ms, region, streams, events, is_complete, is_kept } in &pruning.backups
+    {
         page.line(format_args!(
             "{number:>6}  {:<20}  {region:<12} {:>8} {:>14}  {}{}",
             timestamp::format_utc(*begun_at_ms),

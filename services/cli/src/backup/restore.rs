@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use meridian_backup::{Finding, InvoiceNumbers, InvoicedThrough, RestorePlan, RestoreSummary, StreamState, TermsBack, RestoreOptions};
+use meridian_backup::{
+    Finding, InvoiceNumbers, InvoicedThrough, RestoreOptions, RestorePlan, RestoreSummary, StreamState,
+    TermsBack,
+};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::{human, output};
 use meridian_types::{StreamName, TenantName};
@@ -185,7 +188,10 @@ fn print_warnings(RestoreSummary { skipped, damaged, too_large, rejected, groups
              Republish the events from the dead-letter stream"
         );
     }
-    rejected.iter().chain(&groups.failed).for_each(|message| eprintln!("meridian: {}", human::escape(message)));
+    rejected
+        .iter()
+        .chain(&groups.failed)
+        .for_each(|message| eprintln!("meridian: {}", human::escape(message)));
     for Finding { stream, message } in skipped {
         eprintln!("{stream} was skipped: {message}");
     }
@@ -205,10 +211,15 @@ fn print_warnings(RestoreSummary { skipped, damaged, too_large, rejected, groups
 fn check_retention(plan: &RestorePlan) -> Result<(), Failure> {
     let shorter_retention = plan.streams.iter().filter(|planned| {
         matches!(planned.state, StreamState::Empty | StreamState::Partial(_))
-            && planned.existing_settings.as_ref().is_some_and(|present| stream::shortens_retention(&planned.settings, present))
+            && planned
+                .existing_settings
+                .as_ref()
+                .is_some_and(|present| stream::shortens_retention(&planned.settings, present))
     });
     let commands: Vec<String> = shorter_retention
-        .map(|planned| format!("meridian stream update {} --tenant {} --no-retention", planned.name, planned.tenant))
+        .map(|planned| {
+            format!("meridian stream update {} --tenant {} --no-retention", planned.name, planned.tenant)
+        })
         .collect();
     if commands.is_empty() {
         return Ok(());

@@ -30,8 +30,17 @@ pub async fn run(args: Args) -> Outcome {
     let verified = meridian_backup::verify(&store, args.backup, client.as_ref(), timeout, &progress)
         .await
         .map_err(to_failure)?;
-    let VerifyReport { number, cluster, streams, events, bytes, matched_events, omissions, is_damaged, findings } =
-        verified;
+    let VerifyReport {
+        number,
+        cluster,
+        streams,
+        events,
+        bytes,
+        matched_events,
+        omissions,
+        is_damaged,
+        findings,
+    } = verified;
     print_missing(&omissions);
     for Finding { stream, message } in &findings {
         eprintln!("{stream}: {message}");
@@ -47,7 +56,8 @@ pub async fn run(args: Args) -> Outcome {
         }))?;
     } else {
         let state = if findings.is_empty() { "intact" } else { "NOT INTACT" };
-        let matched_events = matched_events.map(|events| format!("; identical in the cluster: {}", human::events(events)));
+        let matched_events =
+            matched_events.map(|events| format!("; identical in the cluster: {}", human::events(events)));
         output::line(format_args!(
             "backup {number} in {} is {state}: {}, {} ({}){}",
             store.name(),

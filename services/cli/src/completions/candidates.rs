@@ -39,7 +39,8 @@ fn matching_groups(filter: impl Fn(&GroupSummary) -> bool) -> Vec<CompletionCand
     groups.retain(filter);
     let stream_of = |group: &GroupSummary| group.stream.as_ref().map(|stream| stream.stream.clone());
     let words = command_words();
-    let is_in_named_stream = |group: &GroupSummary| stream_of(group).is_some_and(|stream| words.contains(&stream));
+    let is_in_named_stream =
+        |group: &GroupSummary| stream_of(group).is_some_and(|stream| words.contains(&stream));
     if groups.iter().any(is_in_named_stream) {
         groups.retain(is_in_named_stream);
     }
@@ -97,8 +98,10 @@ pub fn budgets() -> Vec<CompletionCandidate> {
     let request = ListBudgetsRequest { without_spend: true, ..ListBudgetsRequest::default() };
     let budgets = query(|_, client| async move { Ok(client.admin().list_budgets(request).await?) });
     let words = command_words();
-    let matching =
-        budgets.into_iter().filter_map(|row| row.budget).filter(|budget| words.contains(&budget.organisation));
+    let matching = budgets
+        .into_iter()
+        .filter_map(|row| row.budget)
+        .filter(|budget| words.contains(&budget.organisation));
     matching.map(|budget| CompletionCandidate::new(budget.name)).collect()
 }
 

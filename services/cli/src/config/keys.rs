@@ -52,7 +52,13 @@ pub fn sections() -> Vec<Section> {
     let mut sections = Vec::new();
     for name in property_names(&de_schema, &ser_schema) {
         let (de_schema, ser_schema) = (&de_schema["properties"][name], &ser_schema["properties"][name]);
-        add_section(format!("[{name}]"), name, [de_schema, ser_schema], description(de_schema), &mut sections);
+        add_section(
+            format!("[{name}]"),
+            name,
+            [de_schema, ser_schema],
+            description(de_schema),
+            &mut sections,
+        );
     }
     sections
 }
@@ -68,17 +74,32 @@ fn property_names<'a>(de_schema: &'a Value, ser_schema: &'a Value) -> Vec<&'a st
     names
 }
 
-fn add_section(header: String, path: &str, [de_schema, ser_schema]: [&Value; 2], summary: String, sections: &mut Vec<Section>) {
+fn add_section(
+    header: String,
+    path: &str,
+    [de_schema, ser_schema]: [&Value; 2],
+    summary: String,
+    sections: &mut Vec<Section>,
+) {
     let required = |name: &str| {
         de_schema["required"].as_array().into_iter().flatten().any(|required| required.as_str() == Some(name))
     };
     let additional = &de_schema["additionalProperties"];
-    let mut section = Section { header, description: summary, keys: Vec::new(), map_value_type: additional.is_object().then(|| type_name(additional)) };
+    let mut section = Section {
+        header,
+        description: summary,
+        keys: Vec::new(),
+        map_value_type: additional.is_object().then(|| type_name(additional)),
+    };
     let mut lists = Vec::new();
     for name in property_names(de_schema, ser_schema) {
         let (de_schema, ser_schema) = (&de_schema["properties"][name], &ser_schema["properties"][name]);
         if de_schema["items"]["properties"].is_object() {
-            lists.push((format!("{path}.{name}"), [&de_schema["items"], &ser_schema["items"]], description(de_schema)));
+            lists.push((
+                format!("{path}.{name}"),
+                [&de_schema["items"], &ser_schema["items"]],
+                description(de_schema),
+            ));
         } else {
             section.keys.push(parse_key(name, de_schema, required(name)));
         }

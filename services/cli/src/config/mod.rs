@@ -92,7 +92,9 @@ fn key_line(key: &Key) -> Option<String> {
     match &key.default {
         KeyDefault::Required => Some(format!("{} = {}", key.name, key.example.as_ref()?)),
         KeyDefault::Value(value) => Some(format!("#{} = {value}", key.name)),
-        KeyDefault::Absent | KeyDefault::Described(_) => Some(format!("#{} = {}", key.name, key.example.as_ref()?)),
+        KeyDefault::Absent | KeyDefault::Described(_) => {
+            Some(format!("#{} = {}", key.name, key.example.as_ref()?))
+        }
     }
 }
 
@@ -135,8 +137,9 @@ mod tests {
             parse(&filled.lines().map(line).collect::<Vec<_>>().join("\n"))
         };
         let keys: Vec<Key> = sections().into_iter().flat_map(|section| section.keys).collect();
-        let is_default =
-            |name: &str| keys.iter().any(|key| key.name == name && matches!(key.default, KeyDefault::Value(_)));
+        let is_default = |name: &str| {
+            keys.iter().any(|key| key.name == name && matches!(key.default, KeyDefault::Value(_)))
+        };
         assert_eq!(parse_uncommented(&|key| is_default(key_name(key))), Ok(defaults));
         let tls = parse_uncommented(&|key| !key.starts_with("advertise_")).unwrap().tls;
         assert!(tls.requires_tls("client") && tls.requires_tls("peer") && tls.requires_tls("admin"));
@@ -156,7 +159,10 @@ mod tests {
             meridian_terminal::private_file::replace(&dir.path().join(name), pem).unwrap();
         }
         let message = validate(&file).concat();
-        assert!(message.contains("admin listener") && message.contains("admin.key is encrypted"), "{message}");
+        assert!(
+            message.contains("admin listener") && message.contains("admin.key is encrypted"),
+            "{message}"
+        );
     }
 
     /// Returns the assignment in a commented-out key line, or `None` for any other line.

@@ -14,7 +14,8 @@ const READER_LIMITS: [&str; 3] = ["egress_bytes_per_second", "requests_per_secon
 pub(super) async fn diagnose(client: &Client, waited: Duration) -> Failure {
     let quotas = async {
         let (admin, tenant) = (client.admin(), client.tenant().await?.to_string());
-        let mut statuses = admin.list_quotas(v1::ListQuotasRequest { tenant, ..Default::default() }).await?.quotas;
+        let mut statuses =
+            admin.list_quotas(v1::ListQuotasRequest { tenant, ..Default::default() }).await?.quotas;
         let principal = admin.who_am_i().await?.principal;
         if !principal.is_empty() {
             statuses.extend(

@@ -9,7 +9,7 @@ use futures::FutureExt as _;
 use meridian_sdk::{GroupConsumer, GroupError, GroupItem, GroupOptions, GroupScope, v1};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::signals::Signals;
-use meridian_terminal::{suggest, output};
+use meridian_terminal::{output, suggest};
 use meridian_types::Cursor;
 use tokio::time::{Instant, sleep_until};
 
@@ -45,8 +45,13 @@ pub async fn run(args: &Args, group: &str) -> Outcome {
     let stalls = consumer.stalled_transactions();
     let reading =
         Box::pin(read(args, group, end.as_ref().map(EndOffsets::new), &mut consumer, &mut printer, &signals));
-    let result =
-        open_transactions::with_reporting(&client, &args.stream, end.as_ref(), reporting_stalls(stalls, reading)).await;
+    let result = open_transactions::with_reporting(
+        &client,
+        &args.stream,
+        end.as_ref(),
+        reporting_stalls(stalls, reading),
+    )
+    .await;
     let outcome = match result {
         Ok(exit) => commit(&mut consumer, &mut printer).await.map(|()| exit),
         // Do not commit after a failure, so that possibly unread events are redelivered.

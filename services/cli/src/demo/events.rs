@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use meridian_ingest::{InputError, Input, InputEvent, FieldNames, ReadOptions};
+use meridian_ingest::{FieldNames, Input, InputError, InputEvent, ReadOptions};
 use meridian_sdk::Event;
 use meridian_terminal::exit::Failure;
 use meridian_types::murmur2;
@@ -62,7 +62,9 @@ impl EventSource {
                 region,
                 regions: self.counts.len(),
             }),
-            SourceKind::Generated => Ok(RegionEvents::Generated(Shop::new(name, region as u64), self.counts[region])),
+            SourceKind::Generated => {
+                Ok(RegionEvents::Generated(Shop::new(name, region as u64), self.counts[region]))
+            }
         }
     }
 }
@@ -140,17 +142,28 @@ const MAX_OPEN_ORDERS: usize = 500;
 
 impl Shop {
     fn new(region: &str, seed: u64) -> Self {
-        Self { region: region.to_owned(), random: SplitMix(seed), open_orders: Vec::new(), orders: 0, events: 0 }
+        Self {
+            region: region.to_owned(),
+            random: SplitMix(seed),
+            open_orders: Vec::new(),
+            orders: 0,
+            events: 0,
+        }
     }
 
     fn next(&mut self) -> InputEvent {
-        let is_new_order = self.open_orders.is_empty() || (self.open_orders.len() < MAX_OPEN_ORDERS && self.random.below(3) == 0);
+        let is_new_order = self.open_orders.is_empty()
+            || (self.open_orders.len() < MAX_OPEN_ORDERS && self.random.below(3) == 0);
         if is_new_order {
             self.orders += 1;
             let (customer, cents) = (self.random.below(20_000), 199 + self.random.below(40_000));
             self.open_orders.push((self.orders, customer, cents, 0));
         }
-        let index = if is_new_order { self.open_orders.len() - 1 } else { self.random.below(self.open_orders.len() as u64) as usize };
+        let index = if is_new_order {
+            self.open_orders.len() - 1
+        } else {
+            self.random.below(self.open_orders.len() as u64) as usize
+        };
         let (order, customer, cents, step) = self.open_orders[index];
         let key = format!("{}-{order:06}", self.region);
         let value = format!(

@@ -277,8 +277,11 @@ fn region_names() -> Result<Vec<RegionName>, Failure> {
 }
 
 async fn start_cluster(dir: &Path, screen: &Arc<Screen>) -> Result<LocalCluster, Failure> {
-    let options =
-        DevOptions { regions: Some(region_names()?), wan: Some(wan_table()?), ..DevOptions::new(dir.to_path_buf()) };
+    let options = DevOptions {
+        regions: Some(region_names()?),
+        wan: Some(wan_table()?),
+        ..DevOptions::new(dir.to_path_buf())
+    };
     let (event_tx, mut events) = mpsc::unbounded_channel();
     let printer = Arc::clone(screen);
     tokio::spawn(async move {

@@ -11,7 +11,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::REGIONS;
-use super::events::{RegionEvents, EventSource};
+use super::events::{EventSource, RegionEvents};
 
 /// Number of acknowledged events in each region.
 pub type AckCounters = Arc<[AtomicU64]>;
@@ -56,7 +56,11 @@ impl Publishers {
     }
 
     /// Waits until the acknowledgement counts satisfy `condition`. Fails if publishing stalls or stops.
-    pub async fn wait_until(&self, stall_timeout: Duration, condition: impl Fn(&[u64]) -> bool) -> Result<(), Failure> {
+    pub async fn wait_until(
+        &self,
+        stall_timeout: Duration,
+        condition: impl Fn(&[u64]) -> bool,
+    ) -> Result<(), Failure> {
         let mut last = (self.counts(), Instant::now());
         loop {
             let counts = self.counts();
@@ -117,8 +121,9 @@ async fn publish(
         }
     }
     drop(delivery_tx);
-    let result =
-        counter_task.await.map_err(|error| Failure { exit: Exit::CheckFailed, message: error.to_string() })?;
+    let result = counter_task
+        .await
+        .map_err(|error| Failure { exit: Exit::CheckFailed, message: error.to_string() })?;
     result.map_err(Failure::from)
 }
 

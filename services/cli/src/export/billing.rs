@@ -43,14 +43,16 @@ fn principal_ref(document: &Document, name: &str) -> Option<Value> {
 
 impl Export for v1::RateCard {
     fn add_to(self, document: &mut Document) {
-        let block = Block::new().with("name", Value::text(&self.name)).with("text", Value::Multiline(self.text));
+        let block =
+            Block::new().with("name", Value::text(&self.name)).with("text", Value::Multiline(self.text));
         document.add("meridian_rate_card", &self.name, &self.name, block);
     }
 }
 
 impl Export for v1::Organisation {
     fn add_to(self, document: &mut Document) {
-        let owners: Vec<Value> = self.owners.iter().filter_map(|owner| principal_ref(document, owner)).collect();
+        let owners: Vec<Value> =
+            self.owners.iter().filter_map(|owner| principal_ref(document, owner)).collect();
         let tenant = |tenant: v1::OrganisationTenant| {
             Some((name_ref(document, "meridian_tenant", &tenant.name)?, tenant.labels.into_iter().collect()))
         };

@@ -35,7 +35,8 @@ pub(super) async fn add_groups(
             result => result.map(Some),
         }
     });
-    let groups: Vec<Option<Group>> = stream::iter(lookups).buffered(MAX_CONCURRENT_LOOKUPS).try_collect().await?;
+    let groups: Vec<Option<Group>> =
+        stream::iter(lookups).buffered(MAX_CONCURRENT_LOOKUPS).try_collect().await?;
     groups.iter().flatten().for_each(|group| add_group(document, tenant, group));
     Ok(skipped.is_empty())
 }
@@ -72,7 +73,8 @@ fn add_group(document: &mut Document, tenant: &TenantName, group: &Group) {
         }
     };
     let resource_name = format!("{stream}_{}", group.group);
-    let resource_name = if *tenant == TenantName::default() { resource_name } else { format!("{tenant}_{resource_name}") };
+    let resource_name =
+        if *tenant == TenantName::default() { resource_name } else { format!("{tenant}_{resource_name}") };
     document.add(kind, &resource_name, &format!("{tenant}/{stream}@{}", group.group), block);
 }
 

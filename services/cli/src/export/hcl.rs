@@ -46,7 +46,9 @@ impl Value {
             Self::List(values) => {
                 format!("[{}]", values.iter().map(Self::render).collect::<Vec<_>>().join(", "))
             }
-            Self::Map(entries) => multiline_map(entries.iter().map(|(key, value)| (quoted(key), quoted(value)))),
+            Self::Map(entries) => {
+                multiline_map(entries.iter().map(|(key, value)| (quoted(key), quoted(value))))
+            }
             Self::Objects(objects) => multiline_map(objects.iter().map(|(key, fields)| {
                 (quoted(key), inline_map(fields.iter().map(|(name, number)| format!("{name} = {number}"))))
             })),
@@ -115,7 +117,8 @@ impl Document {
     /// Returns a reference to an attribute of the resource added under `id`, followed by `suffix`. Falls back to the
     /// literal `text` if there is no such resource.
     pub(super) fn reference(&self, kind: &str, id: &str, attribute: &str, text: &str, suffix: &str) -> Value {
-        let has_kind = |address: &str| address.split_once('.').is_some_and(|(address_kind, _)| address_kind == kind);
+        let has_kind =
+            |address: &str| address.split_once('.').is_some_and(|(address_kind, _)| address_kind == kind);
         match self.addresses.iter().find(|(address, import_id)| *import_id == id && has_kind(address)) {
             Some((address, _)) => {
                 Value::Reference { attribute: format!("{address}.{attribute}"), suffix: suffix.to_owned() }

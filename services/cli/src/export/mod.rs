@@ -10,7 +10,7 @@ use meridian_connect::target::ClusterTarget;
 use meridian_sdk::v1::RegionRetention;
 use meridian_sdk::{Admin, SdkError};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::{human, suggest, output};
+use meridian_terminal::{human, output, suggest};
 use meridian_types::TenantName;
 
 use self::billing::add_billing;
@@ -50,7 +50,8 @@ pub async fn run(args: Args) -> Outcome {
         )));
     }
     // Skip the built-in tenants, which Terraform must never delete.
-    let is_user_created = |name: &str| name != TenantName::default().as_str() && name != TenantName::system().as_str();
+    let is_user_created =
+        |name: &str| name != TenantName::default().as_str() && name != TenantName::system().as_str();
     for tenant in tenants.iter().filter(|tenant| is_user_created(&tenant.name)) {
         let name = tenant.name.as_str();
         document.add("meridian_tenant", name, name, Block::new().with("name", Value::text(name)));
@@ -65,7 +66,8 @@ pub async fn run(args: Args) -> Outcome {
             None => args.whom.tenant_client(tenant.clone(), args.timeout)?.admin(),
         };
         add_streams(&mut document, &tenant, &admin).await?;
-        is_complete &= add_groups(&mut document, &tenant, &admin, is_single_region || args.region.is_some()).await?;
+        is_complete &=
+            add_groups(&mut document, &tenant, &admin, is_single_region || args.region.is_some()).await?;
     }
     if !is_complete {
         eprintln!(
@@ -98,11 +100,14 @@ pub async fn run(args: Args) -> Outcome {
             continue;
         }
         let account = principal.trim_start_matches("service:");
-        let principal_ref = document.reference("meridian_service_account", account, "principal", principal, "");
+        let principal_ref =
+            document.reference("meridian_service_account", account, "principal", principal, "");
         let (tenant, rest) = resource.split_at(resource.find('/').unwrap_or(resource.len()));
         let resource_ref = document.reference("meridian_tenant", tenant, "name", tenant, rest);
-        let block =
-            Block::new().with("principal", principal_ref).with("role", Value::text(role)).with("resource", resource_ref);
+        let block = Block::new()
+            .with("principal", principal_ref)
+            .with("role", Value::text(role))
+            .with("resource", resource_ref);
         let name = format!("{}_{role}_{resource}", principal.trim_start_matches("service:"));
         document.add("meridian_grant", &name, &format!("{principal} {role} {resource}"), block);
     }
@@ -135,8 +140,11 @@ async fn add_streams(document: &mut Document, tenant: &TenantName, admin: &Admin
         let settings = stream.settings.unwrap_or_default();
         let mut labels: Vec<(String, String)> = settings.labels.into_iter().collect();
         labels.sort();
-        let regions: Vec<_> =
-            settings.region_retention.iter().map(|(name, retention)| (name.clone(), retention_limits(retention))).collect();
+        let regions: Vec<_> = settings
+            .region_retention
+            .iter()
+            .map(|(name, retention)| (name.clone(), retention_limits(retention)))
+            .collect();
         let tenant_ref = document.reference("meridian_tenant", tenant.as_str(), "name", tenant.as_str(), "");
         let block = Block::new()
             .with("tenant", tenant_ref)
@@ -151,7 +159,8 @@ async fn add_streams(document: &mut Document, tenant: &TenantName, admin: &Admin
             .with_some("deletion_protection", settings.deletion_protection.map(Value::Bool))
             .with_some("labels", (!labels.is_empty()).then_some(Value::Map(labels)))
             .with_some("region_retention", (!regions.is_empty()).then_some(Value::Objects(regions)));
-        let resource_name = if *tenant == TenantName::default() { name.clone() } else { format!("{tenant}_{name}") };
+        let resource_name =
+            if *tenant == TenantName::default() { name.clone() } else { format!("{tenant}_{name}") };
         document.add("meridian_stream", &resource_name, &format!("{tenant}/{name}"), block);
     }
     Ok(())

@@ -78,7 +78,8 @@ impl GroupView {
             }
             let lanes = cursor.iter().flat_map(Cursor::lanes);
             let partition_lanes = lanes.filter(|(lane, _)| lane.partition.0 == row.partition);
-            let next = partition_lanes.map(|(lane, next)| (origin_name(lane.origin, regions), next.0)).collect();
+            let next =
+                partition_lanes.map(|(lane, next)| (origin_name(lane.origin, regions), next.0)).collect();
             partitions.push(PartitionView { partition: row.partition, member, lag: row.lag.into(), next });
         }
         let member = |row: GroupMember| MemberView {
@@ -360,6 +361,9 @@ mod tests {
 
     #[test]
     fn collapses_consecutive_partitions() {
-        assert_eq!([format_ranges(&[]), format_ranges(&[4]), format_ranges(&[0, 1, 2, 5, 7, 8])], ["-", "4", "0-2, 5, 7-8"]);
+        assert_eq!(
+            [format_ranges(&[]), format_ranges(&[4]), format_ranges(&[0, 1, 2, 5, 7, 8])],
+            ["-", "4", "0-2, 5, 7-8"]
+        );
     }
 }

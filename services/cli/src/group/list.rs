@@ -11,7 +11,7 @@ use meridian_sdk::Reason;
 use meridian_sdk::v1::{GroupScope, GroupSummary};
 use meridian_terminal::exit::{Exit, Outcome};
 use meridian_terminal::suggest::{self, HasReason as _};
-use meridian_terminal::{human, timestamp, output};
+use meridian_terminal::{human, output, timestamp};
 use serde::Serialize;
 
 use super::lag::Lag;
@@ -74,7 +74,8 @@ pub async fn list(args: List, kind: GroupKind) -> Outcome {
         suggest::for_stream(&admin, stream, admin.get_stream(stream).await).await?;
     }
     let regions = target.selected_regions(*timeout).await?;
-    let responses = query_regions(&regions, STRAGGLER_TIMEOUT, |region| region.admin.list_groups(args.stream.as_deref()));
+    let responses =
+        query_regions(&regions, STRAGGLER_TIMEOUT, |region| region.admin.list_groups(args.stream.as_deref()));
     let responses = responses.await.map_err(|(_, error)| error)?;
     let mut rows = GroupRows::new();
     for (region, groups) in responses.responses {
@@ -98,7 +99,9 @@ pub async fn list(args: List, kind: GroupKind) -> Outcome {
 
 fn empty_list_hint(kind: GroupKind) -> &'static str {
     match kind {
-        GroupKind::Group => "no groups found; the first member creates one: meridian consume STREAM --group GROUP",
+        GroupKind::Group => {
+            "no groups found; the first member creates one: meridian consume STREAM --group GROUP"
+        }
         GroupKind::Queue => {
             "no queues found; the first worker creates one: meridian queue work STREAM QUEUE -- COMMAND"
         }
@@ -108,7 +111,8 @@ fn empty_list_hint(kind: GroupKind) -> &'static str {
 /// Adds a group to `rows`. Every region reports a global group, and the active region's report takes precedence.
 fn merge_group(rows: &mut GroupRows, reported_by: &str, group: GroupSummary) {
     let stream_ref = group.stream.unwrap_or_default();
-    let active_region = if group.active_region.is_empty() { reported_by.to_owned() } else { group.active_region };
+    let active_region =
+        if group.active_region.is_empty() { reported_by.to_owned() } else { group.active_region };
     let is_global = group.scope == GroupScope::Global as i32;
     let key_region = if is_global { String::new() } else { active_region.clone() };
     let is_from_active = active_region == reported_by;
@@ -157,7 +161,10 @@ async fn fetch_lags(regions: &[RegionClient], rows: &mut [GroupRow]) -> bool {
             }
         }
     });
-    lookups.buffer_unordered(MAX_CONCURRENT_LOOKUPS).fold(true, |all_ok, is_ok| async move { all_ok && is_ok }).await
+    lookups
+        .buffer_unordered(MAX_CONCURRENT_LOOKUPS)
+        .fold(true, |all_ok, is_ok| async move { all_ok && is_ok })
+        .await
 }
 
 fn page(rows: &[GroupRow], with_lag: bool) -> output::Page {
@@ -171,7 +178,8 @@ fn page(rows: &[GroupRow], with_lag: bool) -> output::Page {
     let lag_columns = |events: &str, age: &str, catch_up: &str, dead: &str| {
         format!("{events:>12} {age:>9} {catch_up:>9} {dead:>9}")
     };
-    let rest = if with_lag { lag_columns("LAG", "OLDEST", "CATCH-UP", "DEAD") } else { "LAST COMMIT".to_owned() };
+    let rest =
+        if with_lag { lag_columns("LAG", "OLDEST", "CATCH-UP", "DEAD") } else { "LAST COMMIT".to_owned() };
     line("STREAM", "GROUP", "KIND", "SCOPE", "ACTIVE REGION", "MEMBERS", &rest);
     for row in rows {
         let (kind, no_commit) = if row.is_queue { ("queue", "-") } else { ("group", "never") };

@@ -6,8 +6,8 @@ mod lag;
 mod list;
 mod queue;
 mod reset;
-mod update;
 mod selector;
+mod update;
 
 use clap::{Args, Subcommand};
 use meridian_sdk::{GroupScope, Reason, SdkError, StartFrom, v1};
@@ -23,8 +23,8 @@ use crate::scope::Scope;
 pub use self::list::{List, list};
 pub use self::queue::QueueSettingsView;
 pub use self::reset::{Reset, reset};
-pub use self::update::{Update, update};
 pub use self::selector::{GroupKind, GroupSelector};
+pub use self::update::{Update, update};
 
 /// Help text that lists the accepted forms of a stream position.
 pub const POSITION_HELP: &str = "start, end, a cursor, or a time (now, -5m, 2024-03-04, 2024-03-04T12:00:00Z, or Unix seconds or \

@@ -5,11 +5,11 @@ use clap::Args;
 use meridian_sdk::StartFrom;
 use meridian_sdk::v1::ResetGroupResponse;
 use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::{human, suggest, output, prompt};
+use meridian_terminal::{human, output, prompt, suggest};
 use meridian_types::Cursor;
 use serde::Serialize;
 
-use super::{GroupKind, POSITION_HELP, GroupSelector};
+use super::{GroupKind, GroupSelector, POSITION_HELP};
 use crate::consume::parse_from;
 
 /// Arguments for `group reset` and `queue reset`.
@@ -122,7 +122,10 @@ mod tests {
     #[test]
     fn describes_redelivered_and_skipped_events() {
         let describe = |again, skipped, is_dry_run| {
-            describe_reset(&ResetGroupResponse { again, skipped, ..ResetGroupResponse::default() }, is_dry_run)
+            describe_reset(
+                &ResetGroupResponse { again, skipped, ..ResetGroupResponse::default() },
+                is_dry_run,
+            )
         };
         assert_eq!(describe(1_200, 0, true), "1,200 events would be redelivered, none skipped");
         assert_eq!(describe(0, 3, true), "3 events would be skipped");

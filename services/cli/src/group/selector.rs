@@ -83,7 +83,12 @@ impl GroupSelector {
 
     /// Turns deletion protection on for `create`. If that fails, deletes what the command created, so that nobody relies on an
     /// unprotected group or queue.
-    pub async fn protect_or_undo(&self, admin: &Admin, kind: GroupKind, created: bool) -> Result<(), Failure> {
+    pub async fn protect_or_undo(
+        &self,
+        admin: &Admin,
+        kind: GroupKind,
+        created: bool,
+    ) -> Result<(), Failure> {
         let result = self.set_protection(admin, kind, Some(true)).await;
         if result.is_err() && created {
             // The first failure is the error to report.

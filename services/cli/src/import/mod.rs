@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use meridian_connect::target::Target;
-use meridian_import::{Selection, Import, ImportError, Pattern, ImportPlan, KafkaSettings, SkipOptions};
+use meridian_import::{Import, ImportError, ImportPlan, KafkaSettings, Pattern, Selection, SkipOptions};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::signals::Signals;
 use meridian_terminal::{human, suggest};
@@ -137,8 +137,11 @@ async fn run_import(args: Args, slot: &mut Option<Import>, report: &mut Reporter
         no_groups: args.no_groups,
         global_groups: args.global_groups,
     };
-    let skips =
-        SkipOptions { too_large: args.skip_too_large, dropped: args.skip_dropped, assume_import_only: args.only_copies };
+    let skips = SkipOptions {
+        too_large: args.skip_too_large,
+        dropped: args.skip_dropped,
+        assume_import_only: args.only_copies,
+    };
     let plan = ImportPlan::new(settings, selection, skips, client, args.timeout).await.map_err(to_failure)?;
     plan.take_warnings().iter().for_each(|remark| eprintln!("meridian: {remark}"));
     if args.dry_run {
@@ -149,7 +152,9 @@ async fn run_import(args: Args, slot: &mut Option<Import>, report: &mut Reporter
         let next = import.next().await;
         import.take_warnings().iter().for_each(|remark| eprintln!("meridian: {remark}"));
         match next.map_err(to_failure)? {
-            Ok(progress) if args.until_caught_up && progress.has_caught_up => return report.finish(&progress),
+            Ok(progress) if args.until_caught_up && progress.has_caught_up => {
+                return report.finish(&progress);
+            }
             Ok(progress) => report.on_progress(progress)?,
             Err(reason) => report.on_error(reason),
         }

@@ -2,7 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use meridian_import::{GroupStatus, GroupState, Phase, ImportPlan, Progress, StreamState, TopicPlan, TopicProgress};
+use meridian_import::{
+    GroupState, GroupStatus, ImportPlan, Phase, Progress, StreamState, TopicPlan, TopicProgress,
+};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::{human, output};
 use serde_json::{Value, json};
@@ -45,7 +47,9 @@ impl Reporter {
         } else {
             self.print_stats(&current);
             if !self.until_caught_up {
-                status_changes(self.last_progress.as_ref(), &current).into_iter().try_for_each(output::line)?;
+                status_changes(self.last_progress.as_ref(), &current)
+                    .into_iter()
+                    .try_for_each(output::line)?;
             }
         }
         self.last_progress = Some(current);
@@ -65,10 +69,13 @@ impl Reporter {
     /// Returns the message and exit code for an import stopped by a signal. Stopping after Kafka is drained is the
     /// expected way to finish.
     pub fn on_signal(&self, signal: Exit) -> (String, Exit) {
-        let is_done =
-            |last: &&Progress| last.phase == Phase::Drained && self.last_error.is_none() && !self.until_caught_up;
+        let is_done = |last: &&Progress| {
+            last.phase == Phase::Drained && self.last_error.is_none() && !self.until_caught_up
+        };
         match self.last_progress.as_ref().filter(is_done) {
-            Some(last) => (format!("the import stopped after Kafka was drained{}", exceptions(last)), exit_code(last)),
+            Some(last) => {
+                (format!("the import stopped after Kafka was drained{}", exceptions(last)), exit_code(last))
+            }
             None => (
                 "the import stopped; run the same command again to resume without duplicating events"
                     .to_owned(),
@@ -82,7 +89,11 @@ impl Reporter {
         let copied = sum(current, |topic| topic.copied);
         let rate = match self.last_stats {
             Some((printed_at, _)) if printed_at.elapsed() < STATS_INTERVAL => return,
-            Some((_, previous_copied)) if previous_copied == copied && sum(current, |topic| topic.lag) == 0 => return,
+            Some((_, previous_copied))
+                if previous_copied == copied && sum(current, |topic| topic.lag) == 0 =>
+            {
+                return;
+            }
             Some((printed_at, previous_copied)) => {
                 let rate = copied.saturating_sub(previous_copied) as f64 / printed_at.elapsed().as_secs_f64();
                 format!("; {}/s", human::count(rate as u64))
@@ -122,7 +133,8 @@ fn totals(progress: &Progress) -> String {
 
 /// Returns a line for each group whose state changed, followed by a line for the phase if it changed.
 fn status_changes(previous: Option<&Progress>, current: &Progress) -> Vec<String> {
-    let changed = current.groups.iter().filter(|row| previous.is_none_or(|previous| !previous.groups.contains(row)));
+    let changed =
+        current.groups.iter().filter(|row| previous.is_none_or(|previous| !previous.groups.contains(row)));
     let mut lines: Vec<String> =
         changed.map(|row| format!("group {} {}", row.group, group_state_text(row.state).1)).collect();
     if previous.map_or(Phase::Copying, |previous| previous.phase) != current.phase {
@@ -209,7 +221,8 @@ fn to_json(progress: &Progress) -> Value {
 pub fn print_plan(plan: &ImportPlan, as_json: bool) -> Outcome {
     let action = |planned: &TopicPlan| match &planned.state {
         StreamState::New => {
-            let create = format!("create stream {} {}", planned.stream, retention::to_options(&planned.settings));
+            let create =
+                format!("create stream {} {}", planned.stream, retention::to_options(&planned.settings));
             let configured = planned.config_summary().join(" and ");
             let separator = if configured.is_empty() { "" } else { ", with " };
             ("new", format!("{}{separator}{configured}", create.trim_end()))
@@ -257,8 +270,13 @@ mod tests {
     fn signal_after_drain_is_not_a_failure() {
         let after = |phase, skipped_topics: &[&str]| {
             let skipped_topics = skipped_topics.iter().map(|topic| (*topic).to_owned()).collect();
-            let last =
-                Progress { phase, has_caught_up: true, topics: Vec::new(), groups: Vec::new(), skipped_topics };
+            let last = Progress {
+                phase,
+                has_caught_up: true,
+                topics: Vec::new(),
+                groups: Vec::new(),
+                skipped_topics,
+            };
             Reporter { last_progress: Some(last), ..Reporter::new(false, false) }
         };
         let outcome = |report: Reporter| {
@@ -267,7 +285,8 @@ mod tests {
         };
         assert_eq!(outcome(after(Phase::Drained, &[])), (Exit::Ok, false));
         assert_eq!(outcome(after(Phase::Drained, &["late"])), (Exit::CheckFailed, false));
-        let unreachable = Reporter { last_error: Some("Kafka is away".to_owned()), ..after(Phase::Drained, &[]) };
+        let unreachable =
+            Reporter { last_error: Some("Kafka is away".to_owned()), ..after(Phase::Drained, &[]) };
         for report in [Reporter::new(false, false), after(Phase::PublishersCanSwitch, &[]), unreachable] {
             assert_eq!(outcome(report), (Exit::Interrupted, true));
         }

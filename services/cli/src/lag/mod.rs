@@ -14,7 +14,7 @@ use meridian_terminal::output::Page;
 use meridian_terminal::{human, output};
 use serde_json::{Value, json};
 
-use self::report::{LinkRow, LagReport, RiskRow, build_report};
+use self::report::{LagReport, LinkRow, RiskRow, build_report};
 use crate::overview::OverviewClient;
 
 /// Time that one node gets to report on the whole cluster before each node is queried directly.
@@ -46,7 +46,8 @@ pub fn render(cluster: &GetWorldResponse) -> (Value, Page) {
 }
 
 pub async fn run(args: Args) -> Outcome {
-    let mut overview = OverviewClient::new(&args.target, args.timeout.min(SINGLE_NODE_TIMEOUT), args.timeout)?;
+    let mut overview =
+        OverviewClient::new(&args.target, args.timeout.min(SINGLE_NODE_TIMEOUT), args.timeout)?;
     let interrupted = tokio::signal::ctrl_c();
     tokio::pin!(interrupted);
     loop {
@@ -56,8 +57,11 @@ pub async fn run(args: Args) -> Outcome {
         };
         let report = build_report(&cluster);
         if !args.watch && report.unreachable.len() == cluster.regions.len() {
-            let lines: Vec<String> =
-                report.unreachable.iter().map(|row| format!("region {}: {}", row.region, row.error)).collect();
+            let lines: Vec<String> = report
+                .unreachable
+                .iter()
+                .map(|row| format!("region {}: {}", row.region, row.error))
+                .collect();
             let exit = if is_rejected { Exit::Rejected } else { Exit::Unreachable };
             return Err(Failure { exit, message: lines.join("\n") });
         }
@@ -141,7 +145,8 @@ fn transaction_lines(link: &LinkRow) -> Vec<String> {
         (*count, *age_ms) = (*count + 1, row.age_ms.max(*age_ms));
     }
     let lines = summary.into_iter().map(|((tenant, stream, state), (count, age_ms))| {
-        let (count, age) = (human::pluralise(count, "transaction"), human::time(Duration::from_millis(age_ms)));
+        let (count, age) =
+            (human::pluralise(count, "transaction"), human::time(Duration::from_millis(age_ms)));
         let effect = match state {
             "stalled" => format!("open, blocking readers for {age}"),
             "skipped" => format!("skipped {age} ago, outcome unknown"),
@@ -229,14 +234,17 @@ mod tests {
         };
         let report = |events| LagReport { links: vec![], at_risk: vec![row(events)], unreachable: vec![] };
         assert!(
-            footnote(&report(0)).is_none() && footnote(&report(7)).is_some_and(|note| note.contains("confirmed"))
+            footnote(&report(0)).is_none()
+                && footnote(&report(7)).is_some_and(|note| note.contains("confirmed"))
         );
         assert_eq!(
             describe(7, Some(2.0), 0),
             "data at risk (RPO) in us: 7 events, 70 B, oldest published 2.0 s ago"
         );
         assert!(describe(7, None, 0).ends_with("70 B, age unknown"));
-        assert!(describe(0, Some(0.0), 3).starts_with("data at risk (RPO) in us: unknown; no figures for 3 of"));
+        assert!(
+            describe(0, Some(0.0), 3).starts_with("data at risk (RPO) in us: unknown; no figures for 3 of")
+        );
         assert!(
             describe(7, Some(2.0), 3)
                 .contains("7 events, 70 B, oldest published 2.0 s ago; no figures for 3 of its shards")

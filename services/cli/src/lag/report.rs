@@ -96,8 +96,10 @@ pub(super) fn build_report(overview: &GetWorldResponse) -> LagReport {
     let mut links: Vec<LinkRow> = current.filter_map(reported_link_row).collect();
     links.sort_by(|a, b| (&a.origin, &a.region).cmp(&(&b.origin, &b.region)));
     let risk = |region: &&WorldRegion| region.at_risk.map(|risk| risk_row(&region.name, &risk));
-    let unreachable =
-        |region: &WorldRegion| UnreachableRow { region: region.name.clone(), error: region.unreachable.clone() };
+    let unreachable = |region: &WorldRegion| UnreachableRow {
+        region: region.name.clone(),
+        error: region.unreachable.clone(),
+    };
     LagReport {
         links,
         at_risk: reachable.iter().filter_map(risk).collect(),

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use clap::Args;
-use meridian_connect::names::{NodeNames, NodeArg};
+use meridian_connect::names::{NodeArg, NodeNames};
 use meridian_connect::target::Target;
 use meridian_sdk::v1::{GetNodeResponse, NodeUsage};
 use meridian_terminal::exit::{Exit, Outcome};
-use meridian_terminal::{human, timestamp, output};
+use meridian_terminal::{human, output, timestamp};
 use meridian_types::{Clock as _, NodeId, SystemClock, Timestamp};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -103,7 +103,8 @@ impl NodeDetails {
         let mut text = format!("node {} of region {}: {}\n", names.label(self.node), self.region, self.state);
         text += &format!("endpoint  {}\n", self.endpoint);
         if let (Some(version), Some(started)) = (&self.version, &self.started) {
-            let uptime = timestamp::parse_absolute(started).map_or(0, |started| now.0.saturating_sub(started.0));
+            let uptime =
+                timestamp::parse_absolute(started).map_or(0, |started| now.0.saturating_sub(started.0));
             let uptime = human::approx_time(Duration::from_millis(uptime));
             text += &format!("version   {version}, up {uptime} (since {started})\n");
         }

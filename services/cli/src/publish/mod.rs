@@ -10,11 +10,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use meridian_connect::target::Target;
-use meridian_ingest::{InputError, InputFormat, Input, InputEvent, FieldNames, ReadOptions};
+use meridian_ingest::{FieldNames, Input, InputError, InputEvent, InputFormat, ReadOptions};
 use meridian_sdk::{Client, Codec, Header, PublishError, Publisher, PublisherOptions, Reason, Trace};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::signals::Signals;
-use meridian_terminal::{human, suggest, output};
+use meridian_terminal::{human, output, suggest};
 use meridian_types::limits::{BATCH_BYTES, REGIONS_WITHIN};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
@@ -216,7 +216,15 @@ pub async fn run(args: Args) -> Outcome {
     let lines = input.read(args.read_options(publisher.event_bytes()));
     let keyless = AtomicU64::new(0);
     let end = {
-        let work = send_all(&publisher, lines, delivery_tx, stats.lock().failure_notify(), args.rate, &keyless, &signals);
+        let work = send_all(
+            &publisher,
+            lines,
+            delivery_tx,
+            stats.lock().failure_notify(),
+            args.rate,
+            &keyless,
+            &signals,
+        );
         tokio::pin!(work);
         let mut ticker = tokio::time::interval(Duration::from_millis(200));
         loop {
@@ -397,7 +405,8 @@ fn outcome(file: &str, failed: Option<&(u64, PublishError)>, end: SendEnd, progr
     match end {
         SendEnd::Complete | SendEnd::Failed => Ok(Exit::Ok),
         SendEnd::InvalidInput(input_error) => {
-            let message = format!("{}; {progress}{}", invalid.unwrap_or_default(), resume_advice(&input_error));
+            let message =
+                format!("{}; {progress}{}", invalid.unwrap_or_default(), resume_advice(&input_error));
             Err(Failure::input(message))
         }
         SendEnd::Rejected(line, error) => {
@@ -493,7 +502,12 @@ mod tests {
     #[test]
     fn reports_both_failed_event_and_invalid_line() {
         let invalid = |events_before, is_skippable| {
-            SendEnd::InvalidInput(InputError { number: 9, reason: "no JSON".into(), events_before, is_skippable })
+            SendEnd::InvalidInput(InputError {
+                number: 9,
+                reason: "no JSON".into(),
+                events_before,
+                is_skippable,
+            })
         };
         let failed = (3, PublishError::Closed);
         let Err(both) = outcome("x", Some(&failed), invalid(8, true), "so far") else { panic!("it failed") };

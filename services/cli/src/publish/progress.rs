@@ -47,7 +47,16 @@ impl Progress {
         let is_buffering = Some(Arc::clone(&input.is_buffering));
         let position = Arc::clone(&input.position);
         let last_advance = (0, now);
-        Self { bar, size: input.size, position, is_buffering, started_at: now, last_printed: now, last_advance, stall_reported: false }
+        Self {
+            bar,
+            size: input.size,
+            position,
+            is_buffering,
+            started_at: now,
+            last_printed: now,
+            last_advance,
+            stall_reported: false,
+        }
     }
 
     pub fn update(&mut self, stats: &PublishStats, last_error: Option<&str>) {
@@ -63,7 +72,9 @@ impl Progress {
         if events != self.last_advance.0 {
             self.last_advance = (events, Instant::now());
         }
-        if let Some(last_error) = last_error.filter(|_| !self.stall_reported && self.last_advance.1.elapsed() >= STALL_NOTICE_DELAY) {
+        if let Some(last_error) =
+            last_error.filter(|_| !self.stall_reported && self.last_advance.1.elapsed() >= STALL_NOTICE_DELAY)
+        {
             self.stall_reported = true;
             self.print_notice(&format!(
                 "the cluster is not acknowledging events ({last_error}); retrying. Note that {NO_MAJORITY_ADVICE}"

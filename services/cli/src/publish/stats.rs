@@ -26,7 +26,10 @@ pub struct PendingEvent {
 }
 
 /// Records the outcome of each event in send order, until the channel closes.
-pub async fn record_deliveries(mut deliveries: mpsc::UnboundedReceiver<PendingEvent>, stats: Arc<Mutex<PublishStats>>) {
+pub async fn record_deliveries(
+    mut deliveries: mpsc::UnboundedReceiver<PendingEvent>,
+    stats: Arc<Mutex<PublishStats>>,
+) {
     while let Some(PendingEvent { line, index, bytes, mut delivery }) = deliveries.recv().await {
         let result = (&mut delivery).await;
         let stored_in = result.as_ref().map_or(0, |ack| ack.regions.len());
@@ -154,12 +157,16 @@ impl PublishStats {
             text += &format!(", including all up to line {}", self.through_line);
         }
         if self.unconfirmed > 0 {
-            text +=
-                &format!("; {} sent but not acknowledged, and possibly stored", human::events(self.unconfirmed));
+            text += &format!(
+                "; {} sent but not acknowledged, and possibly stored",
+                human::events(self.unconfirmed)
+            );
         }
         if self.not_stored > 0 {
-            text +=
-                &format!("; {} not stored; the rest of the input was not sent", human::events(self.not_stored));
+            text += &format!(
+                "; {} not stored; the rest of the input was not sent",
+                human::events(self.not_stored)
+            );
         }
         text
     }
@@ -181,7 +188,11 @@ impl PublishStats {
     /// Counts the acknowledged events that were lost because the stream was deleted and recreated while publishing.
     pub fn deleted(&self) -> u64 {
         let current_stream = self.lanes.keys().map(|lane| lane.stream).max();
-        self.lanes.iter().filter(|(lane, _)| Some(lane.stream) != current_stream).map(|(_, stats)| stats.events).sum()
+        self.lanes
+            .iter()
+            .filter(|(lane, _)| Some(lane.stream) != current_stream)
+            .map(|(_, stats)| stats.events)
+            .sum()
     }
 
     pub fn summary(&self, stream: &str, elapsed: Duration) -> Summary {

@@ -10,12 +10,12 @@ use clap::{Args, Subcommand};
 use meridian_sdk::StartFrom;
 use meridian_sdk::v1::{QueueSettings, RedriveResponse};
 use meridian_terminal::exit::{Exit, Outcome};
-use meridian_terminal::{human, suggest, output};
+use meridian_terminal::{human, output, suggest};
 use serde::Serialize;
 
 use self::settings::QueueSettingsArgs;
 use crate::consume::parse_from;
-use crate::group::{self, GroupKind, POSITION_HELP, QueueSettingsView, GroupSelector};
+use crate::group::{self, GroupKind, GroupSelector, POSITION_HELP, QueueSettingsView};
 use crate::scope::Scope;
 
 const SCOPE_HELP: &str = "Scope of the queue. With `region` (the default for a new queue), the queue serves only this region's \
@@ -188,7 +188,11 @@ async fn update(args: Update) -> Outcome {
     // If the queue was deleted concurrently, this recreates it at the start of the stream.
     let result = admin.put_queue(stream, queue, args.wanted.apply(settings), StartFrom::Start).await;
     let (settings, created) = suggest::for_stream(&admin, stream, result).await?;
-    print(&QueueRow { stream, queue, created, settings: settings.into() }, "now has these settings:", args.json)
+    print(
+        &QueueRow { stream, queue, created, settings: settings.into() },
+        "now has these settings:",
+        args.json,
+    )
 }
 
 /// Prints the queue's settings. `existing_message` is shown if the queue already existed.

@@ -133,7 +133,8 @@ mod tests {
     #[test]
     fn dead_letter_resolves_to_original_position() {
         let dead_letter = r#"{"partition":0,"origin":"us","offset":5,"value":"x","headers":[{"name":"meridian-dead-lane","value":"9/3/2/1"},{"name":"meridian-dead-offset","value":"17"}]}"#;
-        let (lane, offset) = dead_letter.parse::<EventPosition>().unwrap().resolve(StreamId(9), &regions()).unwrap();
+        let (lane, offset) =
+            dead_letter.parse::<EventPosition>().unwrap().resolve(StreamId(9), &regions()).unwrap();
         assert_eq!((lane.partition, lane.origin.region, offset), (Partition(3), RegionId(2), Offset(17)));
     }
 
@@ -154,7 +155,8 @@ mod tests {
         assert_eq!(row.parse::<EventPosition>().unwrap().to_string(), "3/us/17");
         let row = r#"{"partition":3,"origin":"us","incarnation":2,"offset":17}"#;
         assert_eq!(row.parse::<EventPosition>().unwrap().to_string(), "3/us@2/17");
-        let resolve = |text: &str| text.parse::<EventPosition>().unwrap().resolve(StreamId(7), &regions()).unwrap();
+        let resolve =
+            |text: &str| text.parse::<EventPosition>().unwrap().resolve(StreamId(7), &regions()).unwrap();
         assert_eq!(resolve("3/1/17"), resolve("3/us/17"));
     }
 

@@ -93,12 +93,16 @@ mod tests {
         assert_eq!(apply("", sample_settings()).unwrap(), sample_settings());
         assert_eq!(apply("", QueueSettings::default()).unwrap(), QueueSettings::default());
         let changed = apply("--lease 2m --delay 0s --ordered-by-key=false", sample_settings()).unwrap();
-        let expected = QueueSettings { lease_ms: 120_000, delay_ms: 0, ordered_by_key: false, ..sample_settings() };
+        let expected =
+            QueueSettings { lease_ms: 120_000, delay_ms: 0, ordered_by_key: false, ..sample_settings() };
         assert_eq!(changed, expected);
         let line = "--ordered-by-key --max-tries 3 --dead-letters lost --retry-after 500ms";
         let created = apply(line, QueueSettings::default()).unwrap();
         assert!(created.ordered_by_key);
-        assert_eq!((created.max_tries, created.dead_letters.as_str(), created.retry_after_ms), (3, "lost", 500));
+        assert_eq!(
+            (created.max_tries, created.dead_letters.as_str(), created.retry_after_ms),
+            (3, "lost", 500)
+        );
     }
 
     #[test]

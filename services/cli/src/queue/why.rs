@@ -7,7 +7,7 @@ use meridian_ingest::event_json::RegionNames;
 use meridian_sdk::v1::GetQueuedEventResponse;
 use meridian_sdk::v1::get_queued_event_response::State;
 use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::{human, timestamp, suggest, output};
+use meridian_terminal::{human, output, suggest, timestamp};
 use meridian_types::{Lane, Offset, StreamId};
 use serde::Serialize;
 
@@ -202,7 +202,10 @@ mod tests {
             behind_lane: Some(v1::Lane { stream_id: 7, partition: 3, origin }),
             ..response(State::BehindKey, 0, "")
         };
-        assert_eq!(describe(blocker), "blocked by event 3/us/16, which has the same key and is not completed yet");
+        assert_eq!(
+            describe(blocker),
+            "blocked by event 3/us/16, which has the same key and is not completed yet"
+        );
         for (state, tries, reason, expected) in [
             (State::Waiting, 0, "", "waiting for a worker"),
             (State::Waiting, 1, "no mail", "waiting for a worker: 1 attempt failed, reason: no mail"),

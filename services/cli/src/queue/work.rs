@@ -79,7 +79,10 @@ fn check_program(name: &OsStr) -> Result<(), Failure> {
         false => std::env::split_paths(&search_path).map(|dir| dir.join(name)).collect(),
     };
     files.retain(|file| file.is_file());
-    if files.iter().any(|file| file.metadata().is_ok_and(|metadata| metadata.permissions().mode() & 0o111 != 0)) {
+    if files
+        .iter()
+        .any(|file| file.metadata().is_ok_and(|metadata| metadata.permissions().mode() & 0o111 != 0))
+    {
         return Ok(());
     }
     let reason = match files.first() {
@@ -253,7 +256,11 @@ fn job_result(output: &Output) -> Result<(), JobError> {
     let captured = String::from_utf8_lossy(&output.stderr);
     let last = captured.lines().map(str::trim).rfind(|line| !line.is_empty());
     let reason = last.map_or_else(|| output.status.to_string(), str::to_owned);
-    Err(if output.status.code() == Some(REJECT_EXIT_CODE) { JobError::reject(reason) } else { JobError::retry(reason) })
+    Err(if output.status.code() == Some(REJECT_EXIT_CODE) {
+        JobError::reject(reason)
+    } else {
+        JobError::retry(reason)
+    })
 }
 
 #[cfg(test)]

@@ -51,14 +51,20 @@ fn collect_leaves<'a>(path: &str, command: &'a Command, leaves: &mut Vec<Leaf<'a
 fn section(leaf: &Leaf<'_>) -> String {
     let usage = leaf.command.clone().render_usage().to_string();
     let usage = usage.trim_start_matches("Usage: ");
-    let mut text = format!("\n## {}\n\n{}\n\n```\n{usage}\n```\n", leaf.path, description(leaf.command, true));
+    let mut text =
+        format!("\n## {}\n\n{}\n\n```\n{usage}\n```\n", leaf.path, description(leaf.command, true));
     // The common exit code table appears once at the top of the page, so it is filtered out below.
     for alias in leaf.command.get_visible_aliases() {
         text += &format!("\nAlias: `{alias}`\n");
     }
-    let after_help = leaf.command.get_after_help().map(ToString::to_string).filter(|after_help| after_help != exit::EXIT_CODES_HELP);
+    let after_help = leaf
+        .command
+        .get_after_help()
+        .map(ToString::to_string)
+        .filter(|after_help| after_help != exit::EXIT_CODES_HELP);
     let after_help = after_help.map(|after_help| format!("\n```\n{after_help}\n```\n")).unwrap_or_default();
-    let (connection_args, own_args): (Vec<&Arg>, Vec<&Arg>) = visible_args(leaf.command).partition(|arg| is_connection_option(arg));
+    let (connection_args, own_args): (Vec<&Arg>, Vec<&Arg>) =
+        visible_args(leaf.command).partition(|arg| is_connection_option(arg));
     if !own_args.is_empty() {
         text += &format!("\n{}", options_table(own_args));
     }
@@ -73,7 +79,9 @@ fn section(leaf: &Leaf<'_>) -> String {
 /// Returns the connection options of all commands, without duplicates.
 fn connection_options<'a>(leaves: &[Leaf<'a>]) -> Vec<&'a Arg> {
     let mut options: Vec<&Arg> = Vec::new();
-    for arg in leaves.iter().flat_map(|leaf| visible_args(leaf.command)).filter(|arg| is_connection_option(arg)) {
+    for arg in
+        leaves.iter().flat_map(|leaf| visible_args(leaf.command)).filter(|arg| is_connection_option(arg))
+    {
         if !options.iter().any(|existing| existing.get_id() == arg.get_id()) {
             options.push(arg);
         }

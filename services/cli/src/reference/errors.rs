@@ -33,11 +33,13 @@ pub fn page() -> String {
             reason.remedy().to_owned(),
         ]
     });
-    let faults = FaultReason::ALL
-        .iter()
-        .map(|fault| [format!("`{}`", fault.name()), fault.description().to_owned(), fault.remedy().to_owned()]);
-    page_header("Errors", "`services/common/wire/src/error.rs` and `services/replication/mirror/src/status.rs`")
-        + INTRO
+    let faults = FaultReason::ALL.iter().map(|fault| {
+        [format!("`{}`", fault.name()), fault.description().to_owned(), fault.remedy().to_owned()]
+    });
+    page_header(
+        "Errors",
+        "`services/common/wire/src/error.rs` and `services/replication/mirror/src/status.rs`",
+    ) + INTRO
         + &table(["reason", "gRPC code", "retryable", "meaning", "remedy"], rows)
         + LINK_FAULTS_INTRO
         + &table(["reason", "meaning", "remedy"], faults)

@@ -18,7 +18,8 @@ These metrics are still exported under their old names, with unchanged values. N
 ";
 
 pub fn page() -> String {
-    let (legacy, current): (Vec<_>, Vec<_>) = list_metrics().into_iter().partition(|row| row.renamed.is_some());
+    let (legacy, current): (Vec<_>, Vec<_>) =
+        list_metrics().into_iter().partition(|row| row.renamed.is_some());
     let current = current.into_iter().map(|row| {
         let labels: Vec<String> = row.labels.iter().map(|label| format!("`{label}`")).collect();
         [format!("`{}`", row.name), row.kind, labels.join(", "), format!("{}.", row.help)]

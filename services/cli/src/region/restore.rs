@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use clap::Args;
 use futures::future::join_all;
-use meridian_connect::names::{NodeNames, NodeArg};
+use meridian_connect::names::{NodeArg, NodeNames};
 use meridian_connect::target::ClusterTarget;
 use meridian_sdk::v1::{self, GetLagResponse, GetTopologyResponse, ListShardsResponse};
 use meridian_sdk::{Client, ClientOptions};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::{human, suggest, output};
+use meridian_terminal::{human, output, suggest};
 use meridian_types::NodeId;
 use serde::Serialize;
 
@@ -155,7 +155,12 @@ async fn query_nodes(client: &Client, topology: &GetTopologyResponse, timeout: D
     join_all(requests).await.into_iter().flatten().collect()
 }
 
-fn build_plan(topology: &GetTopologyResponse, region: &str, lost: &[u32], node_info: &[NodeReport]) -> Result<RestorePlan, Failure> {
+fn build_plan(
+    topology: &GetTopologyResponse,
+    region: &str,
+    lost: &[u32],
+    node_info: &[NodeReport],
+) -> Result<RestorePlan, Failure> {
     let Some(row) = topology.regions.iter().find(|row| row.name == region) else {
         let names: Vec<&str> = topology.regions.iter().map(|row| row.name.as_str()).collect();
         return Err(suggest::unknown_region(region, &names));
@@ -245,7 +250,12 @@ fn lost_replica_set<'a, S: Iterator<Item = &'a NodeReport>>(
 }
 
 /// Finds the longest replica of a shard. Applied frames are committed, on replicas and mirrors alike.
-fn shard_recovery(topology: &GetTopologyResponse, row: &v1::Region, number: u32, node_info: &[NodeReport]) -> ShardRecovery {
+fn shard_recovery(
+    topology: &GetTopologyResponse,
+    row: &v1::Region,
+    number: u32,
+    node_info: &[NodeReport],
+) -> ShardRecovery {
     let is_match = |shard: &&v1::Shard| {
         let origin = shard.origin.unwrap_or_default();
         (origin.region, origin.incarnation, shard.number) == (row.id, row.incarnation, number)
@@ -282,26 +292,37 @@ fn past_shards(
         let end = row.incarnation + u32::from(row.id == region.id);
         (1..end).map(move |incarnation| (v1::Origin { region: row.id, incarnation }, row.shards))
     });
-    ended.map(|(origin, shards)| {
-        let applied_by_shard = |node_info: &NodeReport| (0..shards).map(|number| applied(node_info, origin, number)).collect::<Vec<u64>>();
-        let node_info: Vec<(u32, Vec<u64>)> = node_info.iter().map(|node_info| (node_info.shards.node, applied_by_shard(node_info))).collect();
-        let max_applied = |index: usize, is_founder: Option<bool>| {
-            let candidates =
-                node_info.iter().filter(|(node, _)| is_founder.is_none_or(|is_founder| founders.contains(node) == is_founder));
-            candidates.map(|(_, applied)| applied[index]).max().unwrap_or(0)
-        };
-        let through: Vec<u64> = (0..shards as usize).map(|index| max_applied(index, None)).collect();
-        let lag =
-            |applied: &[u64]| through.iter().zip(applied).map(|(through, seq)| through - seq).collect::<Vec<u64>>();
-        let elsewhere: Vec<u64> = (0..shards as usize).map(|index| max_applied(index, Some(false))).collect();
-        let has_data =
-            |(node, applied): &&(u32, Vec<u64>)| founders.contains(node) && applied.iter().any(|seq| *seq > 0);
-        let holder = |(node, applied): &(u32, Vec<u64>)| v1::PastHolder { node: *node, lacks: lag(applied) };
-        let holders = node_info.iter().filter(has_data).map(holder).collect();
-        let elsewhere_lacks = lag(&elsewhere);
-        v1::PastShards { origin: Some(origin), holders, elsewhere_lacks, through }
-    })
-    .collect()
+    ended
+        .map(|(origin, shards)| {
+            let applied_by_shard = |node_info: &NodeReport| {
+                (0..shards).map(|number| applied(node_info, origin, number)).collect::<Vec<u64>>()
+            };
+            let node_info: Vec<(u32, Vec<u64>)> = node_info
+                .iter()
+                .map(|node_info| (node_info.shards.node, applied_by_shard(node_info)))
+                .collect();
+            let max_applied = |index: usize, is_founder: Option<bool>| {
+                let candidates = node_info.iter().filter(|(node, _)| {
+                    is_founder.is_none_or(|is_founder| founders.contains(node) == is_founder)
+                });
+                candidates.map(|(_, applied)| applied[index]).max().unwrap_or(0)
+            };
+            let through: Vec<u64> = (0..shards as usize).map(|index| max_applied(index, None)).collect();
+            let lag = |applied: &[u64]| {
+                through.iter().zip(applied).map(|(through, seq)| through - seq).collect::<Vec<u64>>()
+            };
+            let elsewhere: Vec<u64> =
+                (0..shards as usize).map(|index| max_applied(index, Some(false))).collect();
+            let has_data = |(node, applied): &&(u32, Vec<u64>)| {
+                founders.contains(node) && applied.iter().any(|seq| *seq > 0)
+            };
+            let holder =
+                |(node, applied): &(u32, Vec<u64>)| v1::PastHolder { node: *node, lacks: lag(applied) };
+            let holders = node_info.iter().filter(has_data).map(holder).collect();
+            let elsewhere_lacks = lag(&elsewhere);
+            v1::PastShards { origin: Some(origin), holders, elsewhere_lacks, through }
+        })
+        .collect()
 }
 
 /// Estimates the events and bytes that the region reported but no other region stores, as the smallest last known
@@ -415,7 +436,11 @@ mod tests {
 
     #[test]
     fn recovers_each_shard_from_longest_replica() {
-        let reports = [node_report(3, "us", [5, 0], 0), node_report(7, "eu", [9, 4], 3), node_report(8, "ap", [7, 6], 1)];
+        let reports = [
+            node_report(3, "us", [5, 0], 0),
+            node_report(7, "eu", [9, 4], 3),
+            node_report(8, "ap", [7, 6], 1),
+        ];
         let plan = build_plan(&topology(&[]), "us", &[2, 1], &reports).unwrap();
         let rows: Vec<_> = plan.shards.iter().map(|shard| (shard.through, shard.node)).collect();
         assert_eq!(rows, [(9, Some(7)), (6, Some(8))]);
@@ -432,7 +457,11 @@ mod tests {
         let mut topology = topology(&[]);
         topology.regions[0].incarnation = 2;
         topology.regions.push(v1::Region { id: 2, name: "eu".into(), incarnation: 2, shards: 1 });
-        let mut reports = [node_report(3, "us", [5, 0], 0), node_report(4, "us", [0, 0], 0), node_report(7, "eu", [9, 4], 3)];
+        let mut reports = [
+            node_report(3, "us", [5, 0], 0),
+            node_report(4, "us", [0, 0], 0),
+            node_report(7, "eu", [9, 4], 3),
+        ];
         let mut add_shard = |index: usize, region: u32, incarnation: u32, applied: u64| {
             let origin = Some(v1::Origin { region, incarnation });
             reports[index].shards.shards.push(v1::Shard { origin, applied, ..v1::Shard::default() });
@@ -443,14 +472,15 @@ mod tests {
         add_shard(0, 2, 2, 99);
         let past = build_plan(&topology, "us", &[2, 1], &reports).unwrap().past;
         let holder = |node: u32, lag: &[u64]| v1::PastHolder { node, lacks: lag.to_vec() };
-        let past_entry = |region: u32, incarnation: u32, through: &[u64], holders, elsewhere_lacks: &[u64]| {
-            v1::PastShards {
-                origin: Some(v1::Origin { region, incarnation }),
-                through: through.to_vec(),
-                holders,
-                elsewhere_lacks: elsewhere_lacks.to_vec(),
-            }
-        };
+        let past_entry =
+            |region: u32, incarnation: u32, through: &[u64], holders, elsewhere_lacks: &[u64]| {
+                v1::PastShards {
+                    origin: Some(v1::Origin { region, incarnation }),
+                    through: through.to_vec(),
+                    holders,
+                    elsewhere_lacks: elsewhere_lacks.to_vec(),
+                }
+            };
         let expected = [
             past_entry(1, 1, &[9, 4], vec![holder(3, &[4, 4])], &[0, 0]),
             past_entry(1, 2, &[30, 0], vec![holder(3, &[10, 0])], &[0, 0]),
@@ -480,7 +510,9 @@ mod tests {
                 deciders.iter().map(|set| v1::Deciders { nodes: set.to_vec() }).collect();
             node_info
         };
-        let voters = |lost: &[u32], node_info: &[NodeReport]| build_plan(&topology(&[]), "us", lost, node_info).unwrap().voters;
+        let voters = |lost: &[u32], node_info: &[NodeReport]| {
+            build_plan(&topology(&[]), "us", lost, node_info).unwrap().voters
+        };
         let older = || with_voters(3, &[&[1, 2, 3]]);
         assert_eq!(voters(&[1, 2], &[older()]), [1, 2, 3]);
         assert_eq!(voters(&[1], &[older()]), [1, 2, 3], "the catalog refuses it");
@@ -504,11 +536,19 @@ mod tests {
             }
             node_info
         };
-        let voters = |node_info: &[NodeReport]| build_plan(&topology(&[]), "us", &[1, 2], node_info).unwrap().voters;
+        let voters =
+            |node_info: &[NodeReport]| build_plan(&topology(&[]), "us", &[1, 2], node_info).unwrap().voters;
         let (broken, intact): (&[u32], &[u32]) = (&[1, 2, 4], &[2, 3, 4]);
         assert_eq!(voters(&[with_replica_sets(3, &[(1, intact), (1, broken)])]), broken);
-        assert_eq!(voters(&[with_replica_sets(3, &[(1, intact), (2, intact)])]), [1, 2, 3, 4, 5], "the catalog refuses it");
-        let newer = [with_replica_sets(3, &[(1, intact), (1, broken)]), with_replica_sets(4, &[(1, intact), (2, intact)])];
+        assert_eq!(
+            voters(&[with_replica_sets(3, &[(1, intact), (2, intact)])]),
+            [1, 2, 3, 4, 5],
+            "the catalog refuses it"
+        );
+        let newer = [
+            with_replica_sets(3, &[(1, intact), (1, broken)]),
+            with_replica_sets(4, &[(1, intact), (2, intact)]),
+        ];
         assert_eq!(voters(&newer), [1, 2, 3, 4, 5], "it was repaired meanwhile");
     }
 
@@ -516,7 +556,8 @@ mod tests {
     fn uses_survivor_that_is_not_ready() {
         let mut survivor = node_report(3, "us", [5, 0], 0);
         survivor.lag = None;
-        let plan = build_plan(&topology(&[]), "us", &[1, 2], &[survivor, node_report(7, "eu", [4, 4], 3)]).unwrap();
+        let plan =
+            build_plan(&topology(&[]), "us", &[1, 2], &[survivor, node_report(7, "eu", [4, 4], 3)]).unwrap();
         assert_eq!((plan.silent, plan.missing_events), (vec![4, 8], Some(0)));
         let rows: Vec<_> = plan.shards.iter().map(|shard| (shard.through, shard.node)).collect();
         assert_eq!(rows, [(5, Some(3)), (4, Some(7))]);

@@ -6,8 +6,8 @@ use anstream::adapter::strip_str;
 use meridian_access::redact_secrets;
 use meridian_check::{ClusterFacts, NodeFacts, Report};
 use meridian_sdk::v1::{GetNodeResponse, GetTopologyResponse, GetWorldResponse, LogLine};
-use meridian_terminal::timestamp;
 use meridian_terminal::output::Page;
+use meridian_terminal::timestamp;
 use meridian_types::Timestamp;
 use serde_json::{Value, json};
 

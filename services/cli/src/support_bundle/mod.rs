@@ -14,7 +14,7 @@ use std::time::Duration;
 use meridian_check::gather;
 use meridian_connect::target::Target;
 use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::{human, timestamp, output};
+use meridian_terminal::{human, output, timestamp};
 use meridian_types::{Clock as _, SystemClock, Timestamp};
 use tempfile::NamedTempFile;
 
@@ -68,15 +68,23 @@ fn already_exists(file: &Path) -> Failure {
 }
 
 /// Writes the bundle to a private temporary file, then renames it unless the destination exists. Returns its size.
-fn write_bundle(file: &Path, name: &str, files: &[contents::BundleFile], now: Timestamp) -> Result<u64, Failure> {
-    let write_error = |error: std::io::Error| Failure::input(format!("cannot write {}: {error}", file.display()));
+fn write_bundle(
+    file: &Path,
+    name: &str,
+    files: &[contents::BundleFile],
+    now: Timestamp,
+) -> Result<u64, Failure> {
+    let write_error =
+        |error: std::io::Error| Failure::input(format!("cannot write {}: {error}", file.display()));
     let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let bundle = archive::pack(name, files, now).map_err(write_error)?;
     let mut temp_file = NamedTempFile::new_in(dir).map_err(write_error)?;
     temp_file.write_all(&bundle).and_then(|()| temp_file.as_file().sync_all()).map_err(write_error)?;
     match temp_file.persist_noclobber(file) {
         Ok(_) => Ok(bundle.len() as u64),
-        Err(failure) if failure.error.kind() == std::io::ErrorKind::AlreadyExists => Err(already_exists(file)),
+        Err(failure) if failure.error.kind() == std::io::ErrorKind::AlreadyExists => {
+            Err(already_exists(file))
+        }
         Err(failure) => Err(write_error(failure.error)),
     }
 }

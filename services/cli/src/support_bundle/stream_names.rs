@@ -151,9 +151,12 @@ mod tests {
 
     #[test]
     fn redacts_whole_names_in_logs() {
-        let redacted =
-            redactor().redact_text("é orders: default/orders, \"orders.eu\". Not reorders or orders-2, but orders.");
-        assert_eq!(redacted, "é stream-17: stream-17, \"stream-18\". Not reorders or orders-2, but stream-17.");
+        let redacted = redactor()
+            .redact_text("é orders: default/orders, \"orders.eu\". Not reorders or orders-2, but orders.");
+        assert_eq!(
+            redacted,
+            "é stream-17: stream-17, \"stream-18\". Not reorders or orders-2, but stream-17."
+        );
         assert_eq!(redactor().redact_text(""), "");
         assert_eq!(redactor().redact_text(" orders "), " stream-17 ");
     }

@@ -53,7 +53,9 @@ mod tests {
 
     #[test]
     fn aligns_segments_and_truncates_to_width() {
-        let line = Line::plain("us").append_at(5, Line::styled(Tone::Error, "größer")).append_at(8, Line::plain("x "));
+        let line = Line::plain("us")
+            .append_at(5, Line::styled(Tone::Error, "größer"))
+            .append_at(8, Line::plain("x "));
         assert_eq!((line.render(80), line.width()), ("us   größer x".to_owned(), 14));
         assert_eq!(line.render(9), "us   größ");
         assert_eq!(Line::default().append_at(3, Line::plain("a")).render(80), "   a");

@@ -68,12 +68,14 @@ pub async fn run(args: Args) -> Outcome {
     }
     let signals = Signals::listen()?;
     let mut screen = Screen::open()?;
-    let (snapshot, mut updates) = watch::channel(Snapshot { overview: cluster, fetched_at: Instant::now(), last_error: String::new() });
+    let (snapshot, mut updates) =
+        watch::channel(Snapshot { overview: cluster, fetched_at: Instant::now(), last_error: String::new() });
     tokio::spawn(poll_overview(client, snapshot));
     loop {
         let lines = {
             let snapshot = updates.borrow_and_update();
-            let mut lines = page(&snapshot.overview, &node_names(&args.target, &snapshot.overview)?, screen.width());
+            let mut lines =
+                page(&snapshot.overview, &node_names(&args.target, &snapshot.overview)?, screen.width());
             let age = snapshot.fetched_at.elapsed();
             if age > STALE_AFTER {
                 let text = format!("no response for {}: {}", human::approx_time(age), snapshot.last_error);
@@ -99,8 +101,13 @@ async fn poll_overview(mut client: OverviewClient, snapshot: watch::Sender<Snaps
         ticker.tick().await;
         let result = client.fetch().await;
         snapshot.send_modify(|snapshot| match result {
-            Ok(cluster) => *snapshot = Snapshot { overview: cluster, fetched_at: Instant::now(), last_error: String::new() },
-            Err(failure) => snapshot.last_error = failure.message.lines().next().unwrap_or_default().to_owned(),
+            Ok(cluster) => {
+                *snapshot =
+                    Snapshot { overview: cluster, fetched_at: Instant::now(), last_error: String::new() }
+            }
+            Err(failure) => {
+                snapshot.last_error = failure.message.lines().next().unwrap_or_default().to_owned()
+            }
         });
     }
 }

@@ -23,8 +23,10 @@ pub fn page(overview: &GetWorldResponse, names: &NodeNames, width: usize) -> Vec
     let mut lines = vec![title_line(overview, names)];
     lines.extend([Line::default(), regions_header()]);
     lines.extend(overview.regions.iter().flat_map(region_lines));
-    let nodes = overview.regions.iter().flat_map(|region| region.nodes.iter().map(move |node| (region, node)));
-    let nodes: Vec<Line> = nodes.map(|(region, entry)| node_line(region, entry, overview.at_ms, names)).collect();
+    let nodes =
+        overview.regions.iter().flat_map(|region| region.nodes.iter().map(move |node| (region, node)));
+    let nodes: Vec<Line> =
+        nodes.map(|(region, entry)| node_line(region, entry, overview.at_ms, names)).collect();
     if !nodes.is_empty() {
         lines.extend([Line::default(), nodes_header()]);
         lines.extend(nodes);
@@ -32,7 +34,11 @@ pub fn page(overview: &GetWorldResponse, names: &NodeNames, width: usize) -> Vec
     if !overview.links.is_empty() {
         lines.push(Line::default());
         let cell_width = width.saturating_sub(MATRIX_START_COLUMN) / overview.regions.len().max(1);
-        lines.extend(if cell_width >= MIN_CELL_WIDTH { link_matrix(overview, cell_width) } else { link_list(overview) });
+        lines.extend(if cell_width >= MIN_CELL_WIDTH {
+            link_matrix(overview, cell_width)
+        } else {
+            link_list(overview)
+        });
     }
     lines
 }
@@ -43,7 +49,8 @@ fn title_line(overview: &GetWorldResponse, names: &NodeNames) -> Line {
     if overview.node == 0 {
         return Line::plain(name);
     }
-    let (node, region, time) = (names.label(overview.node), &overview.region, timestamp::format_utc(overview.at_ms));
+    let (node, region, time) =
+        (names.label(overview.node), &overview.region, timestamp::format_utc(overview.at_ms));
     Line::plain(format!("{name}, as reported by node {node} of region {region} at {time}"))
 }
 
@@ -64,12 +71,15 @@ fn format_rate(rate: Option<Rate>) -> String {
 }
 
 fn regions_header() -> Line {
-    Line::plain("REGION").append_at(MATRIX_START_COLUMN, Line::plain("PUBLISHED")).append_at(36, Line::plain("DATA AT RISK (RPO)"))
+    Line::plain("REGION")
+        .append_at(MATRIX_START_COLUMN, Line::plain("PUBLISHED"))
+        .append_at(36, Line::plain("DATA AT RISK (RPO)"))
 }
 
 fn region_lines(region: &WorldRegion) -> Vec<Line> {
-    let row =
-        Line::plain(&region.name).append_at(MATRIX_START_COLUMN, Line::plain(format_rate(region.published))).append_at(36, region_risk(region));
+    let row = Line::plain(&region.name)
+        .append_at(MATRIX_START_COLUMN, Line::plain(format_rate(region.published)))
+        .append_at(36, region_risk(region));
     let at_risk = region.at_risk.filter(|_| region.unreachable.is_empty());
     let unknown = at_risk.map_or(0, |at_risk| at_risk.unknown_shards);
     let unknown = (unknown > 0).then(|| {
@@ -104,7 +114,12 @@ fn format_at_risk(at_risk: &AtRisk) -> Line {
             (0, 0) => return Line::plain("0 events"),
             (0, _) => "unknown".to_owned(),
             _ if age_unknown => format!("{}, {}", human::events(events), human::bytes(bytes)),
-            _ => format!("{}, {}, {} old", human::events(events), human::bytes(bytes), format_millis(oldest_ms)),
+            _ => format!(
+                "{}, {}, {} old",
+                human::events(events),
+                human::bytes(bytes),
+                format_millis(oldest_ms)
+            ),
         },
     )
 }
@@ -112,7 +127,9 @@ fn format_at_risk(at_risk: &AtRisk) -> Line {
 fn nodes_header() -> Line {
     let columns =
         [(17, "REGION"), (27, "STATE"), (38, "FULL IN"), (47, "DISK"), (64, "VERSION"), (72, "UPTIME")];
-    columns.into_iter().fold(Line::plain("NODE"), |line, (position, title)| line.append_at(position, Line::plain(title)))
+    columns
+        .into_iter()
+        .fold(Line::plain("NODE"), |line, (position, title)| line.append_at(position, Line::plain(title)))
 }
 
 fn node_line(region: &WorldRegion, entry: &WorldNode, now_ms: u64, names: &NodeNames) -> Line {
@@ -123,7 +140,8 @@ fn node_line(region: &WorldRegion, entry: &WorldNode, now_ms: u64, names: &NodeN
         "unknown" => Line::styled(Tone::Warning, "?"),
         other => Line::styled(Tone::Warning, other),
     };
-    let line = Line::plain(names.label(node.id)).append_at(17, Line::plain(&region.name)).append_at(27, state);
+    let line =
+        Line::plain(names.label(node.id)).append_at(17, Line::plain(&region.name)).append_at(27, state);
     let Some(usage) = &entry.usage else { return line };
     let uptime = format_millis(now_ms.saturating_sub(usage.started_at_ms));
     let NodeUsage { disk_bytes, disk_free_bytes, full_in_ms, .. } = *usage;
@@ -161,7 +179,9 @@ fn backlog_text(link: &WorldLink) -> (String, String) {
         (0, true) => ("0".to_owned(), "-".to_owned()),
         (events, true) if backlog.age_unknown => (human::short_count(events), "?".to_owned()),
         (events, true) => (human::short_count(events), format_millis(backlog.oldest_ms)),
-        (events, false) if events > 0 && is_lower_bound => (format!("{}+", human::short_count(events)), "?".to_owned()),
+        (events, false) if events > 0 && is_lower_bound => {
+            (format!("{}+", human::short_count(events)), "?".to_owned())
+        }
         (_, false) => ("?".to_owned(), "?".to_owned()),
     }
 }
@@ -212,8 +232,9 @@ fn link_cell(link: &WorldLink) -> Vec<Line> {
 /// Lays out one line per link, for when the matrix would be too wide.
 fn link_list(overview: &GetWorldResponse) -> Vec<Line> {
     let columns = [(22, "STATE"), (35, "BEHIND"), (43, "OLDEST"), (51, "RATE"), (71, "ETA")];
-    let header =
-        columns.into_iter().fold(Line::plain("LINK"), |line, (position, title)| line.append_at(position, Line::plain(title)));
+    let header = columns
+        .into_iter()
+        .fold(Line::plain("LINK"), |line, (position, title)| line.append_at(position, Line::plain(title)));
     let row = |link: &WorldLink| {
         let (events, oldest) = backlog_text(link);
         let eta = link.caught_up_in_ms.map_or_else(|| "-".to_owned(), format_millis);
@@ -322,7 +343,9 @@ mod tests {
         );
         let five = sample_overview(&["us", "eu", "ap", "sa", "af"]);
         assert!(
-            render_lines(&five, 80).iter().any(|line| line.starts_with("eu -> us              catching up  99.9M"))
+            render_lines(&five, 80)
+                .iter()
+                .any(|line| line.starts_with("eu -> us              catching up  99.9M"))
         );
         assert!(render_lines(&five, 160).iter().any(|line| line.starts_with("FROM")));
     }

@@ -49,8 +49,10 @@ impl Screen {
             // mode.
             termios.local_modes -= LocalModes::ICANON | LocalModes::ECHO;
             termios.special_codes[SpecialCodeIndex::VSUSP] = 0;
-            let terminal_error = |error: io::Error| Failure::input(format!("cannot configure the terminal: {error}"));
-            tcsetattr(io::stdin(), OptionalActions::Now, &termios).map_err(|error| terminal_error(error.into()))?;
+            let terminal_error =
+                |error: io::Error| Failure::input(format!("cannot configure the terminal: {error}"));
+            tcsetattr(io::stdin(), OptionalActions::Now, &termios)
+                .map_err(|error| terminal_error(error.into()))?;
             // The read cannot be interrupted, so this thread ends with the process.
             std::thread::spawn(move || {
                 let mut keys = io::stdin().lock().bytes().map_while(Result::ok);

@@ -146,7 +146,8 @@ fn published_events_are_consumed_unchanged() {
     gz.write_all(lines.join("\n").as_bytes()).unwrap();
     let path = write_file(&dir, "events.ndjson.gz", gz.finish().unwrap());
 
-    let published = run_against(&server, &["publish", "s", "--file", path_str(&path), "--key-field", "plane", "--json"]);
+    let published =
+        run_against(&server, &["publish", "s", "--file", path_str(&path), "--key-field", "plane", "--json"]);
     assert_eq!(exit_code(&published), 0, "{}", stderr(&published));
     let summary = stdout_json(&published);
     assert_eq!(summary["events"], 5000);
@@ -190,7 +191,11 @@ fn publishes_up_to_invalid_line_and_reports_it() {
     let output = run_against(&server, &["publish", "s", "--file", path_str(&path)]);
     assert_eq!(exit_code(&output), 2);
     assert!(stderr(&output).contains("line 4: invalid JSON"), "{}", stderr(&output));
-    assert!(stderr(&output).contains("2 events acknowledged, including all up to line 3"), "{}", stderr(&output));
+    assert!(
+        stderr(&output).contains("2 events acknowledged, including all up to line 3"),
+        "{}",
+        stderr(&output)
+    );
     assert!(
         stderr(&output).contains("resume with --skip 2, or skip this event with --skip 3"),
         "{}",
@@ -227,7 +232,10 @@ fn skip_resumes_without_duplicates() {
     assert_eq!(stdout(&run_against(&server, &["consume", "s", "--until-caught-up"])), "1\n2\n3\n4\n5\n");
     let output = run_against(&server, &["publish", "s", "--file", path_str(&broken), "--skip", "3"]);
     assert_eq!(exit_code(&output), 0, "{}", stderr(&output));
-    assert_eq!(stdout(&run_against(&server, &["consume", "s", "--until-caught-up"])), "1\n2\n3\n4\n5\n4\n5\n");
+    assert_eq!(
+        stdout(&run_against(&server, &["consume", "s", "--until-caught-up"])),
+        "1\n2\n3\n4\n5\n4\n5\n"
+    );
 }
 
 /// Parses event rows and removes their position fields.
@@ -259,7 +267,11 @@ fn metadata_output_round_trips_through_publish() {
     let path = write_file(&dir, "printed.ndjson", &printed.stdout);
     let output = run_against(&other, &["publish", "s", "--file", path_str(&path)]);
     assert_eq!(exit_code(&output), 0, "{}", stderr(&output));
-    assert!(stderr(&output).contains("their keys, timestamps and headers are preserved"), "{}", stderr(&output));
+    assert!(
+        stderr(&output).contains("their keys, timestamps and headers are preserved"),
+        "{}",
+        stderr(&output)
+    );
     let repeated = run_against(&other, &["consume", "s", "--until-caught-up", "--with-metadata"]);
     assert_eq!(without_positions(&stdout(&repeated)).len(), 4);
     assert_eq!(without_positions(&stdout(&repeated)), without_positions(&stdout(&printed)));
@@ -284,8 +296,10 @@ fn publishes_timestamps_and_consumes_from_time() {
         read.sort_unstable();
         assert_eq!(read, rows[12..], "{noon}: {}", stderr(&output));
     }
-    let row =
-        run_against(&server, &["consume", "s", "--limit", "1", "--with-metadata", "--from", "2026-03-02T23:00:00Z"]);
+    let row = run_against(
+        &server,
+        &["consume", "s", "--limit", "1", "--with-metadata", "--from", "2026-03-02T23:00:00Z"],
+    );
     assert_eq!(stdout_json(&row)["timestamp"], 1_772_492_400_000_u64);
     assert_eq!(stdout_json(&row)["headers"][0]["name"], "by");
     let now = run_against(&server, &["consume", "s", "--until-caught-up", "--from", "+1h"]);
@@ -302,7 +316,7 @@ fn ctrl_c_reports_acknowledged_events() {
     let mut stdin = publishing.child().stdin.take().unwrap();
     stdin.write_all(b"1\n2\n3\n").unwrap();
     wait_until("three lines are stored while stdin is open", || stored_events(&server, 1) == 3);
-    server.faults(Faults { mute: true, ..Faults::default() });
+    server.set_faults(Faults { drop_requests: true, ..Faults::default() });
     stdin.write_all(b"4\n").unwrap();
     wait_until("the fourth line is sent", || server.control.lock().unanswered > 0);
     publishing.interrupt();
@@ -338,7 +352,7 @@ fn timeout_exits_with_code_4() {
     let mut server = FakeServer::start(5, 1);
     let dir = TempDir::new().unwrap();
     let path = write_file(&dir, "f.ndjson", "1\n2\n");
-    server.faults(Faults { mute: true, ..Faults::default() });
+    server.set_faults(Faults { drop_requests: true, ..Faults::default() });
     // The timeout leaves a slow machine enough time to connect and send.
     let output = run_against(&server, &["publish", "s", "--file", path_str(&path), "--timeout", "5s"]);
     assert_eq!(exit_code(&output), 4, "{}", stderr(&output));
@@ -370,7 +384,12 @@ fn reports_unreachable_node_and_retries() {
     // The node comes back, as after a restart.
     server.restart();
     let output = running.wait();
-    assert_eq!((exit_code(&output), &stdout_json(&output)[0]["name"]), (0, &"s".into()), "{}", stderr(&output));
+    assert_eq!(
+        (exit_code(&output), &stdout_json(&output)[0]["name"]),
+        (0, &"s".into()),
+        "{}",
+        stderr(&output)
+    );
 }
 
 #[test]
@@ -393,7 +412,11 @@ fn reports_missing_key_field() {
     assert!(!stderr(&output).contains("no field"), "{}", stderr(&output));
     let rejected = run(&["publish", "s", "--file", path_str(&path)]);
     assert_eq!(exit_code(&rejected), 2);
-    assert!(stderr(&rejected).contains("--cluster") && stderr(&rejected).contains("--endpoint"), "{}", stderr(&rejected));
+    assert!(
+        stderr(&rejected).contains("--cluster") && stderr(&rejected).contains("--endpoint"),
+        "{}",
+        stderr(&rejected)
+    );
 }
 
 #[test]
@@ -495,7 +518,8 @@ fn tail_prints_new_events_until_ctrl_c() {
     let dir = TempDir::new().unwrap();
     let path = write_file(&dir, "f.ndjson", "{\"late\":true}\n");
     let endpoint = server.endpoint();
-    let mut consuming = RunningCommand::start(command(&["consume", "s", "--from", "end", "--endpoint", &endpoint]));
+    let mut consuming =
+        RunningCommand::start(command(&["consume", "s", "--from", "end", "--endpoint", &endpoint]));
     let mut tail = BufReader::new(consuming.child().stdout.take().unwrap());
     wait_until("the tail reads", || server.control.lock().subscriptions == 1);
     assert_eq!(exit_code(&run_against(&server, &["publish", "s", "--file", path_str(&path)])), 0);
@@ -513,7 +537,8 @@ fn prints_cursor_on_sigterm() {
     let path = write_file(&dir, "f.ndjson", "1\n2\n3\n");
     assert_eq!(exit_code(&run_against(&server, &["publish", "s", "--file", path_str(&path)])), 0);
     let endpoint = server.endpoint();
-    let mut consuming = RunningCommand::start(command(&["consume", "s", "--print-cursor", "--endpoint", &endpoint]));
+    let mut consuming =
+        RunningCommand::start(command(&["consume", "s", "--print-cursor", "--endpoint", &endpoint]));
     let mut tail = BufReader::new(consuming.child().stdout.take().unwrap());
     for _ in 0..3 {
         tail.read_line(&mut String::new()).unwrap();
@@ -534,7 +559,7 @@ fn until_caught_up_times_out_without_majority() {
     let dir = TempDir::new().unwrap();
     let path = write_file(&dir, "f.ndjson", "1\n2\n3\n");
     assert_eq!(exit_code(&run_against(&server, &["publish", "s", "--file", path_str(&path)])), 0);
-    server.faults(Faults { alone: true, ..Faults::default() });
+    server.set_faults(Faults { never_caught_up: true, ..Faults::default() });
     let output = run_against(&server, &["consume", "s", "--until-caught-up", "--timeout", "1s"]);
     assert_eq!((exit_code(&output), stdout(&output).as_str()), (4, "1\n2\n3\n"), "{}", stderr(&output));
     assert!(stderr(&output).contains("and the stream may have more events"), "{}", stderr(&output));
@@ -564,8 +589,12 @@ fn creates_shows_updates_and_deletes_streams() {
         &["stream", "create", "t", "--partitions", "3", "--retention", "7d", "--label", "team=a", "--json"],
     );
     assert_eq!(exit_code(&created), 0, "{}", stderr(&created));
-    assert_eq!((&stdout_json(&created)["created"], &stdout_json(&created)["partitions"]), (&true.into(), &3.into()));
-    let repeated = run_against(&server, &["stream", "create", "t", "-p", "3", "--retention", "7d", "--label", "team=a"]);
+    assert_eq!(
+        (&stdout_json(&created)["created"], &stdout_json(&created)["partitions"]),
+        (&true.into(), &3.into())
+    );
+    let repeated =
+        run_against(&server, &["stream", "create", "t", "-p", "3", "--retention", "7d", "--label", "team=a"]);
     assert_eq!(exit_code(&repeated), 0);
     assert!(stderr(&repeated).contains("already exists with these settings"), "{}", stderr(&repeated));
     let other = run_against(&server, &["stream", "create", "t", "--partitions", "5"]);
@@ -573,13 +602,15 @@ fn creates_shows_updates_and_deletes_streams() {
     let zero_partitions = run_against(&server, &["stream", "create", "u", "--partitions", "0"]);
     assert_eq!(exit_code(&zero_partitions), 2, "a limit, wherever it is checked");
     assert!(stderr(&zero_partitions).contains("BAD_PARTITION_COUNT"), "{}", stderr(&zero_partitions));
-    let changed = run_against(&server, &["stream", "update", "t", "--partitions", "6", "--no-retention", "--json"]);
+    let changed =
+        run_against(&server, &["stream", "update", "t", "--partitions", "6", "--no-retention", "--json"]);
     assert_eq!(exit_code(&changed), 0, "{}", stderr(&changed));
     let stream = stdout_json(&run_against(&server, &["stream", "get", "t", "--json"]));
     assert_eq!((&stream["partitions"], &stream["labels"]["team"]), (&6.into(), &"a".into()));
     assert!(stream["retention_ms"].is_null());
     let streams = stdout_json(&run_against(&server, &["stream", "list", "--json"]));
-    let names: Vec<&str> = streams.as_array().unwrap().iter().map(|row| row["name"].as_str().unwrap()).collect();
+    let names: Vec<&str> =
+        streams.as_array().unwrap().iter().map(|row| row["name"].as_str().unwrap()).collect();
     assert_eq!(names, ["s", "t"]);
     // Without a terminal, there is no confirmation prompt.
     assert_eq!(exit_code(&run_against(&server, &["stream", "delete", "t"])), 0);
@@ -602,7 +633,8 @@ fn previews_retention_and_trim_deletions() {
     assert!(!output_of(&["stream", "update", "s", "--retention", "1d"]).contains("will delete"));
     assert!(output_of(&["stream", "explain", "s"]).contains("region us retains events for 1d"));
     assert!(
-        output_of(&["stream", "update", "s", "--retention", "1h"]).contains("stream s will delete 3 events in us")
+        output_of(&["stream", "update", "s", "--retention", "1h"])
+            .contains("stream s will delete 3 events in us")
     );
     assert_eq!(exit_code(&run_against(&server, &["stream", "update", "s", "--retention", "59s"])), 2);
     let has_warning = |output_of: String| output_of.contains("a disk in region us will be full on 2");
@@ -612,7 +644,8 @@ fn previews_retention_and_trim_deletions() {
     assert!(!has_warning(output_of(&["stream", "explain", "s"])));
 
     assert!(
-        output_of(&["stream", "trim", "s", "--before", "-2h"]).contains("no complete batch received before 2")
+        output_of(&["stream", "trim", "s", "--before", "-2h"])
+            .contains("no complete batch received before 2")
     );
     let trim = ["stream", "trim", "s", "--before", "-1m"];
     let preview = output_of(&[&trim[..], &["--dry-run"]].concat());
@@ -724,7 +757,7 @@ fn multi_region_cluster_requires_region() {
 #[test]
 fn lists_nodes_and_moves_shards() {
     let nodes = FakeServer::region(40, 1, 2);
-    nodes[0].control.lock().placement.lead(|shard| (shard > 0).then_some(1 + u32::from(shard) % 2));
+    nodes[0].control.lock().placement.set_leaders(|shard| (shard > 0).then_some(1 + u32::from(shard) % 2));
     // The first endpoint in the list may be down.
     let endpoints = format!("127.0.0.1:9,{}", nodes[1].endpoint());
     let run = |args: &[&str]| run(&[args, &["--endpoint", endpoints.as_str()]].concat());
@@ -758,10 +791,13 @@ fn lists_nodes_and_moves_shards() {
         "{}",
         stderr(&added)
     );
-    let requests = nodes[0].control.lock().placement.asked.clone();
+    let requests = nodes[0].control.lock().placement.admin_requests.clone();
     assert_eq!(requests.last().unwrap(), "add 9 in us with d9 at http://h:2 http://h:1");
     let requests = &requests[..requests.len() - 1];
-    assert_eq!(requests, ["move Some((1, 1))/3 1 to 2", "drain 2 undo false", "drain 2 undo true", "remove 2"]);
+    assert_eq!(
+        requests,
+        ["move Some((1, 1))/3 1 to 2", "drain 2 undo false", "drain 2 undo true", "remove 2"]
+    );
 
     let unknown = run(&["node", "remove", "7"]);
     assert_eq!(exit_code(&unknown), 2);
@@ -775,7 +811,7 @@ fn accepts_node_names_and_repeated_moves() {
     let nodes = FakeServer::region(41, 1, 3);
     {
         let placement = &mut nodes[0].control.lock().placement;
-        placement.lead(|_| Some(1));
+        placement.set_leaders(|_| Some(1));
         placement.members.insert(3, [1, 2].into());
     }
     let dir = TempDir::new().unwrap();
@@ -792,17 +828,42 @@ fn accepts_node_names_and_repeated_moves() {
 
     let move_args = ["shard", "move", "--shard", "us/3", "--from", "us-2", "--to", "3", "--wait"];
     let moved = run(&move_args);
-    assert_eq!((exit_code(&moved), stderr(&moved).contains("is now on node us-3 (3)")), (0, true), "{}", stderr(&moved));
+    assert_eq!(
+        (exit_code(&moved), stderr(&moved).contains("is now on node us-3 (3)")),
+        (0, true),
+        "{}",
+        stderr(&moved)
+    );
     let repeated = run(&move_args);
-    assert_eq!((exit_code(&repeated), stderr(&repeated).contains("already")), (0, true), "{}", stderr(&repeated));
+    assert_eq!(
+        (exit_code(&repeated), stderr(&repeated).contains("already")),
+        (0, true),
+        "{}",
+        stderr(&repeated)
+    );
     let same_node = run(&["shard", "move", "--shard", "us/3", "--from", "us-2", "--to", "us-2"]);
-    assert_eq!((exit_code(&same_node), stderr(&same_node).contains("PLACEMENT_REFUSED")), (3, true), "{}", stderr(&same_node));
+    assert_eq!(
+        (exit_code(&same_node), stderr(&same_node).contains("PLACEMENT_REFUSED")),
+        (3, true),
+        "{}",
+        stderr(&same_node)
+    );
 
     nodes[0].control.lock().placement.members = (0..16).map(|shard| (shard, [1, 3].into())).collect();
     let drained = run(&["node", "drain", "us-3", "--wait"]);
-    assert_eq!((exit_code(&drained), stderr(&drained).contains("can be removed")), (0, true), "{}", stderr(&drained));
+    assert_eq!(
+        (exit_code(&drained), stderr(&drained).contains("can be removed")),
+        (0, true),
+        "{}",
+        stderr(&drained)
+    );
     let rejected = run(&["node", "drain", "us-9"]);
-    assert_eq!((exit_code(&rejected), stderr(&rejected).contains("us-1 (1), us-2 (2)")), (2, true), "{}", stderr(&rejected));
+    assert_eq!(
+        (exit_code(&rejected), stderr(&rejected).contains("us-1 (1), us-2 (2)")),
+        (2, true),
+        "{}",
+        stderr(&rejected)
+    );
 }
 
 #[test]
@@ -817,7 +878,10 @@ fn reads_target_from_environment() {
     let (nodes, file) = (("MERIDIAN_ENDPOINT", endpoint.as_str()), ("MERIDIAN_CLUSTER", path_str(&cluster)));
     let list = ["stream", "list", "--json"];
     assert_eq!(stdout_json(&run_with_env(&[nodes], &list))[0]["name"], "s");
-    assert_eq!(stdout_json(&run_with_env(&[file], &[&list[..], &["--region", "us"]].concat()))[0]["name"], "s");
+    assert_eq!(
+        stdout_json(&run_with_env(&[file], &[&list[..], &["--region", "us"]].concat()))[0]["name"],
+        "s"
+    );
     let no_target = ("MERIDIAN_ENDPOINT", "http://127.0.0.1:9");
     assert_eq!(exit_code(&run_with_env(&[no_target], &[&list[..], &["--endpoint", &endpoint]].concat())), 0);
     let both = run_with_env(&[nodes, file], &list);

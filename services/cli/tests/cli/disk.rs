@@ -57,7 +57,8 @@ fn snapshot_tree(path: &Path, entries: &mut BTreeMap<PathBuf, (Vec<u8>, [i64; 4]
 fn inspects_disk_without_modifying_it() {
     let dir = tempfile::tempdir().unwrap();
     let path_of = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
-    let (cluster_dir, node, cluster, events) = (path_of("w"), path_of("w/us-1"), path_of("w/cluster.json"), path_of("events"));
+    let (cluster_dir, node, cluster, events) =
+        (path_of("w"), path_of("w/us-1"), path_of("w/cluster.json"), path_of("events"));
     let mut dev = start_cluster(&cluster_dir);
     run_expecting(0, &["stream", "create", "orders", "--partitions", "1", "--cluster", &cluster]);
     std::fs::write(&events, "{\"key\":\"a\",\"value\":\"some bytes that are long enough\"}\n".repeat(100))
@@ -173,9 +174,15 @@ fn inspects_disk_without_modifying_it() {
     change("catalog/anchor", 30, &|byte| !byte);
     let report = json(&["disk", "check", "--data", &node, "--json"], 1);
     assert_eq!(report["starts"], false, "{report}");
-    assert!(run_expecting(0, &["disk", "inspect", "--data", &node]).0.contains("catalog: "), "the rest is shown");
+    assert!(
+        run_expecting(0, &["disk", "inspect", "--data", &node]).0.contains("catalog: "),
+        "the rest is shown"
+    );
     change("volume/volume.meta", 30, &|byte| !byte);
-    assert!(run_expecting(0, &["disk", "inspect", "--data", &node]).0.contains("node 1, "), "it is there twice");
+    assert!(
+        run_expecting(0, &["disk", "inspect", "--data", &node]).0.contains("node 1, "),
+        "it is there twice"
+    );
     change("volume/volume.meta", 4096 + 30, &|byte| !byte);
     let stderr = run_expecting(1, &["disk", "check", "--data", &node]).1;
     assert!(stderr.contains("volume.meta is damaged"), "{stderr}");

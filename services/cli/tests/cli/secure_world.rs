@@ -120,7 +120,8 @@ fn cluster_file_is_enough_to_use_secure_cluster() {
     assert!(nodes.contains("https://127.0.0.1:") && !nodes.contains("http://"), "{nodes}");
     user.publish(r#"{"order":1}"#, &with_cluster("publish orders --file - --region us"));
     assert!(
-        user.run_ok(&with_cluster("verify orders --wait 30s")).contains("1 event in 1 lane, byte-identical in 2 regions")
+        user.run_ok(&with_cluster("verify orders --wait 30s"))
+            .contains("1 event in 1 lane, byte-identical in 2 regions")
     );
     assert_eq!(user.run_ok(&with_cluster("consume orders --until-caught-up --region eu")), "{\"order\":1}\n");
     for line in ["lag --json", "shard list", "stream list"] {
@@ -154,9 +155,15 @@ fn cluster_file_is_enough_to_use_secure_cluster() {
     assert!(user.run_ok("auth whoami").starts_with("service:billing\n"));
     user.publish(r#"{"order":2}"#, "publish orders --file -");
     assert!(user.run_err("consume orders --until-caught-up").contains("PERMISSION_DENIED"));
-    assert!(user.run_ok(&with_cluster("auth whoami")).starts_with("user:owner\n"), "an option goes before the context");
+    assert!(
+        user.run_ok(&with_cluster("auth whoami")).starts_with("user:owner\n"),
+        "an option goes before the context"
+    );
     let unauthenticated = user.run_err(&format!("stream list --endpoint {endpoint} {ca}"));
-    assert!(unauthenticated.contains("UNAUTHENTICATED") && unauthenticated.contains("--context billing"), "{unauthenticated}");
+    assert!(
+        unauthenticated.contains("UNAUTHENTICATED") && unauthenticated.contains("--context billing"),
+        "{unauthenticated}"
+    );
 
     // A principal with grants in only one tenant need not name it.
     user.run_ok(&with_cluster("tenant create shop"));
@@ -165,7 +172,10 @@ fn cluster_file_is_enough_to_use_secure_cluster() {
     user.run_ok(&with_cluster("api-key create service:keeper --file keeper.key"));
     let created = user.run_ok(&with_cluster("stream create carts --api-key-file keeper.key"));
     assert!(created.contains("tenant shop"), "{created}");
-    assert!(user.run_ok(&with_cluster("stream list")).contains("orders"), "whoever has several means `default`");
+    assert!(
+        user.run_ok(&with_cluster("stream list")).contains("orders"),
+        "whoever has several means `default`"
+    );
 
     // After a restart in another directory, the cluster is still secure without `--secure`.
     dev.stop();
@@ -207,8 +217,7 @@ fn unpack_bundle(user: &User, bundle: &str) -> Vec<(String, String)> {
 
 /// Returns the strings that must not appear in a bundle: event contents, API keys and private keys.
 fn collect_secrets(dir: &Path) -> Vec<String> {
-    let (mut dirs, mut secrets) =
-        (vec![dir.to_owned()], vec!["ada-7f3a".to_owned(), "blue-91bc".to_owned()]);
+    let (mut dirs, mut secrets) = (vec![dir.to_owned()], vec!["ada-7f3a".to_owned(), "blue-91bc".to_owned()]);
     while let Some(dir) = dirs.pop() {
         for entry in std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
             if entry.is_dir() {
@@ -282,7 +291,11 @@ fn check_and_support_bundle_handle_down_node_and_omit_secrets() {
     assert!(file_text(&files, "README.txt").contains("Nodes that did not report: eu-1 (2)"));
     assert!(!file_text(&files, "node-2/silent.txt").is_empty());
     assert!(file_text(&files, "node-1/node.txt").contains("[limits]"));
-    assert!(file_text(&files, "node-1/log.txt").contains(" WARN meridian"), "{}", file_text(&files, "node-1/log.txt"));
+    assert!(
+        file_text(&files, "node-1/log.txt").contains(" WARN meridian"),
+        "{}",
+        file_text(&files, "node-1/log.txt")
+    );
     assert!(file_text(&files, "node-1/metrics.txt").contains("stream=\"paint-orders\""));
     assert!(file_text(&hidden, "node-1/metrics.txt").contains("stream=\"stream-"));
     assert!(hidden.iter().all(|(_, text)| !text.contains("paint-orders")));

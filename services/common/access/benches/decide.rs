@@ -23,7 +23,8 @@ fn measure(label: &str, grants: &Grants, principals: &[PrincipalName], resources
     for round in 0..ROUNDS {
         // A large stride keeps consecutive lookups from hitting the same cached entries.
         let index = round * 7919;
-        let (principal, resource) = (&principals[index % principals.len()], &resources[index % resources.len()]);
+        let (principal, resource) =
+            (&principals[index % principals.len()], &resources[index % resources.len()]);
         allowed += usize::from(black_box(grants.decide(principal, Permission::Publish, resource)).is_ok());
     }
     let per_decision = start.elapsed() / u32::try_from(ROUNDS).expect("ROUNDS fits in u32");

@@ -127,7 +127,8 @@ mod tests {
             let name = call.name();
             let method = name.split_once('.').expect("the name has the form Service.Method").1;
             // `Settle` changes only leases, not settings.
-            let is_unaudited = method == "Settle" || UNAUDITED_VERBS.iter().any(|verb| method.starts_with(verb));
+            let is_unaudited =
+                method == "Settle" || UNAUDITED_VERBS.iter().any(|verb| method.starts_with(verb));
             assert_eq!(
                 call.is_change, !is_unaudited,
                 "{name}: add `option (audit)` in proto/, or use a read-only verb"

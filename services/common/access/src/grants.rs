@@ -44,7 +44,9 @@ impl Grant {
         if self.role == Role::Billing && self.resource != Resource::Cluster {
             return Err(GrantScopeError::Billing);
         }
-        if !self.resource.is_group() || self.role.permissions().iter().all(|permission| applies_to_groups(*permission)) {
+        if !self.resource.is_group()
+            || self.role.permissions().iter().all(|permission| applies_to_groups(*permission))
+        {
             return Ok(());
         }
         Err(GrantScopeError::OnGroup(self.role, self.resource.clone()))
@@ -214,7 +216,9 @@ impl Grants {
         let is_exact = is_exact(&grant.resource);
         self.0.update(grant.principal.as_str().as_bytes(), |granted| {
             with_path(&grant.resource, |path| {
-                granted.0.update(path, |path_roles| *(if is_exact { &mut path_roles.exact } else { &mut path_roles.prefix }) = after);
+                granted.0.update(path, |path_roles| {
+                    *(if is_exact { &mut path_roles.exact } else { &mut path_roles.prefix }) = after
+                });
             });
         });
         true
@@ -261,14 +265,18 @@ impl Grants {
         let granted = self.0.get(principal.as_str().as_bytes());
         let is_granted = |required| {
             granted.is_some_and(|granted| {
-                granted.effective_roles(resource).allows(required) || granted.allows_via_group(required, resource)
+                granted.effective_roles(resource).allows(required)
+                    || granted.allows_via_group(required, resource)
             })
         };
         if required.is_some_and(is_granted) {
             return Ok(());
         }
-        let can_manage_billing = |granted: &PrincipalGrants| granted.effective_roles(&Resource::Cluster).allows(Permission::ManageBilling);
-        if permission == Permission::Consume && is_usage(resource) && granted.is_some_and(can_manage_billing) {
+        let can_manage_billing = |granted: &PrincipalGrants| {
+            granted.effective_roles(&Resource::Cluster).allows(Permission::ManageBilling)
+        };
+        if permission == Permission::Consume && is_usage(resource) && granted.is_some_and(can_manage_billing)
+        {
             return Ok(());
         }
         let permission = required.unwrap_or(permission);
@@ -286,8 +294,11 @@ impl Grants {
     /// Whether a principal has any role on any resource in a tenant.
     pub fn has_any_in(&self, principal: &PrincipalName, tenant: &TenantName) -> bool {
         let granted = self.0.get(principal.as_str().as_bytes());
-        let has_tenant_grant = |granted: &PrincipalGrants| with_stream_path(tenant, "", |path| granted.0.has_prefix(path));
-        granted.is_some_and(|granted| !granted.effective_roles(&Resource::Cluster).is_empty() || has_tenant_grant(granted))
+        let has_tenant_grant =
+            |granted: &PrincipalGrants| with_stream_path(tenant, "", |path| granted.0.has_prefix(path));
+        granted.is_some_and(|granted| {
+            !granted.effective_roles(&Resource::Cluster).is_empty() || has_tenant_grant(granted)
+        })
     }
 
     /// Whether a principal has a permission on anything in a tenant.
@@ -309,7 +320,8 @@ impl Grants {
     pub fn tenants_of(&self, principal: &PrincipalName) -> Option<Vec<TenantName>> {
         let Some(granted) = self.0.get(principal.as_str().as_bytes()) else { return Some(Vec::new()) };
         let is_cluster_wide = !granted.effective_roles(&Resource::Cluster).is_empty();
-        (!is_cluster_wide).then(|| granted.0.first_segments().into_iter().filter_map(|name| name.parse().ok()).collect())
+        (!is_cluster_wide)
+            .then(|| granted.0.first_segments().into_iter().filter_map(|name| name.parse().ok()).collect())
     }
 
     /// Returns a principal's grants in sorted order.
@@ -354,14 +366,16 @@ impl PrincipalGrants {
     fn allows_via_group(&self, permission: Permission, resource: &Resource) -> bool {
         let Resource::Stream(tenant, stream) = resource else { return false };
         let allows = |path_roles: &PathRoles| path_roles.exact.allows(permission);
-        applies_to_groups(permission) && with_group_path(tenant, stream, "", |groups| self.0.any(groups, &allows))
+        applies_to_groups(permission)
+            && with_group_path(tenant, stream, "", |groups| self.0.any(groups, &allows))
     }
 
     fn grants(&self, principal: &PrincipalName) -> Vec<Grant> {
         let mut grants = Vec::new();
         for (path, path_roles) in self.0.entries() {
             let name = |resource: String| resource.parse().ok();
-            let prefix_resource = if path.is_empty() { name("cluster".to_owned()) } else { name(format!("{path}*")) };
+            let prefix_resource =
+                if path.is_empty() { name("cluster".to_owned()) } else { name(format!("{path}*")) };
             for (resource, roles) in [(name(path), path_roles.exact), (prefix_resource, path_roles.prefix)] {
                 let grant_for = |resource: &Resource| {
                     let (principal, resource) = (principal.clone(), resource.clone());
@@ -426,7 +440,11 @@ mod tests {
             ("user:d", ManageAccess, "cluster", false),
             ("user:nobody", View, "default/orders", false),
         ] {
-            assert_eq!(is_allowed(&index, principal, permission, resource), expected, "{principal} {permission} {resource}");
+            assert_eq!(
+                is_allowed(&index, principal, permission, resource),
+                expected,
+                "{principal} {permission} {resource}"
+            );
         }
     }
 
@@ -467,10 +485,16 @@ mod tests {
             ("service:siem", Consume, "system/audit", false),
             ("service:siem", Consume, "system/audit@siem", false),
         ] {
-            assert_eq!(is_allowed(&index, principal, permission, resource), expected, "{principal} {permission} {resource}");
+            assert_eq!(
+                is_allowed(&index, principal, permission, resource),
+                expected,
+                "{principal} {permission} {resource}"
+            );
         }
         let smallest = |principal: &str, permission, resource: &str| {
-            let denied = index.decide(&principal.parse().unwrap(), permission, &resource.parse().unwrap()).unwrap_err();
+            let denied = index
+                .decide(&principal.parse().unwrap(), permission, &resource.parse().unwrap())
+                .unwrap_err();
             Grant {
                 role: denied.smallest_role().unwrap(),
                 principal: denied.principal,
@@ -518,14 +542,23 @@ mod tests {
         {
             assert!(is_allowed(&index, principal, View, "system/audit"), "{principal}");
             for permission in [Consume, Audit] {
-                assert_eq!(is_allowed(&index, principal, permission, "system/audit"), can_read, "{principal} {permission}");
+                assert_eq!(
+                    is_allowed(&index, principal, permission, "system/audit"),
+                    can_read,
+                    "{principal} {permission}"
+                );
             }
             for permission in [Publish, ManageStreams] {
-                assert!(!is_allowed(&index, principal, permission, "system/audit"), "{principal} {permission}");
+                assert!(
+                    !is_allowed(&index, principal, permission, "system/audit"),
+                    "{principal} {permission}"
+                );
             }
         }
         let denied = |permission| {
-            index.decide(&"service:dev".parse().unwrap(), permission, &"system/audit".parse().unwrap()).unwrap_err()
+            index
+                .decide(&"service:dev".parse().unwrap(), permission, &"system/audit".parse().unwrap())
+                .unwrap_err()
         };
         assert!(
             denied(Consume).to_string().contains("`meridian grant create service:dev auditor system/audit`")
@@ -537,7 +570,8 @@ mod tests {
     #[test]
     fn billing_role_views_all_but_reads_only_usage() {
         use Permission::{Audit, Consume, ManageBilling, Publish, View};
-        let index = grants(&["user:fin billing cluster", "user:aud auditor cluster", "user:own owner shop/*"]);
+        let index =
+            grants(&["user:fin billing cluster", "user:aud auditor cluster", "user:own owner shop/*"]);
         for (principal, permission, resource, expected) in [
             ("user:fin", ManageBilling, "cluster", true),
             ("user:fin", View, "shop/*", true),
@@ -552,7 +586,11 @@ mod tests {
             ("user:own", ManageBilling, "cluster", false),
             ("user:own", Consume, "system/usage", false),
         ] {
-            assert_eq!(is_allowed(&index, principal, permission, resource), expected, "{principal} {permission} {resource}");
+            assert_eq!(
+                is_allowed(&index, principal, permission, resource),
+                expected,
+                "{principal} {permission} {resource}"
+            );
         }
         assert_eq!(grant("user:fin billing cluster").check(), Ok(()));
         assert_eq!(grant("user:fin billing shop/*").check(), Err(GrantScopeError::Billing));
@@ -623,8 +661,11 @@ mod tests {
             for _ in 0..8 {
                 let stream = name(7);
                 for permission in Permission::ALL {
-                    let matching = prefixes.iter().enumerate().filter(|(_, prefix)| stream.starts_with(*prefix));
-                    let expected = matching.map(|(position, _)| Role::ALL[position % 4]).any(|role| role.allows(*permission));
+                    let matching =
+                        prefixes.iter().enumerate().filter(|(_, prefix)| stream.starts_with(*prefix));
+                    let expected = matching
+                        .map(|(position, _)| Role::ALL[position % 4])
+                        .any(|role| role.allows(*permission));
                     assert_eq!(
                         is_allowed(&index, "user:u", *permission, &format!("t/{stream}")),
                         expected,

@@ -16,11 +16,11 @@ mod scram;
 mod session;
 
 pub use audit::{AUDIT_STREAM, AuditEvent, AuditStage, USAGE_STREAM};
-pub use calls::{CALLS, RpcMethod, Requirement, Scope, requirement_for};
-pub use grants::{AccessDenied, Grant, ParseGrantError, Grants, GrantScopeError};
+pub use calls::{CALLS, Requirement, RpcMethod, Scope, requirement_for};
+pub use grants::{AccessDenied, Grant, GrantScopeError, Grants, ParseGrantError};
 pub use home_tenant::HomeTenant;
-pub use key::{ApiKey, KeyError, KeyHash, KeyId, KeyAuthError, StoredKey, redact_secrets};
-pub use name::{PrincipalKind, PrincipalError, PrincipalName};
+pub use key::{ApiKey, KeyAuthError, KeyError, KeyHash, KeyId, StoredKey, redact_secrets};
+pub use name::{PrincipalError, PrincipalKind, PrincipalName};
 pub use permission::{Permission, Role, UnknownNameError};
 pub use resource::{Resource, ResourceError};
 pub use scram::{Proof, SCRAM_ITERATIONS, Salt, ScramHash, Signature, Verifier, Verifiers};

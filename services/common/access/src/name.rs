@@ -25,7 +25,8 @@ pub enum PrincipalKind {
     Node,
 }
 
-const KIND_PREFIXES: [(&str, PrincipalKind); 3] = [("user:", PrincipalKind::User), ("service:", PrincipalKind::Service), ("node:", PrincipalKind::Node)];
+const KIND_PREFIXES: [(&str, PrincipalKind); 3] =
+    [("user:", PrincipalKind::User), ("service:", PrincipalKind::Service), ("node:", PrincipalKind::Node)];
 
 /// A validated principal name, such as `user:ada@example.com`, `service:billing` or `node:3`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -40,7 +41,9 @@ impl PrincipalName {
         let name = name.into();
         let split = KIND_PREFIXES.iter().find_map(|(prefix, kind)| Some((*kind, name.strip_prefix(prefix)?)));
         let is_valid = split.is_some_and(|(kind, bare_name)| match kind {
-            PrincipalKind::Node => bare_name.parse().is_ok_and(|id: u32| id > 0 && id.to_string() == bare_name),
+            PrincipalKind::Node => {
+                bare_name.parse().is_ok_and(|id: u32| id > 0 && id.to_string() == bare_name)
+            }
             PrincipalKind::User => is_valid_name(bare_name, "@+"),
             PrincipalKind::Service => is_valid_name(bare_name, ""),
         });

@@ -63,7 +63,9 @@ impl<V> NameTree<V> {
         let Some((node, rest)) = self.descend(prefix) else { return false };
         match rest.first() {
             None => node.any_value(predicate),
-            Some(first) => node.find_branch(*first).is_ok_and(|index| node.branches[index].child.any_value(predicate)),
+            Some(first) => {
+                node.find_branch(*first).is_ok_and(|index| node.branches[index].child.any_value(predicate))
+            }
         }
     }
 
@@ -183,7 +185,8 @@ mod tests {
         for _ in 0..100 {
             let (mut tree, mut model) = (NameTree::<u64>::default(), BTreeMap::<String, u64>::new());
             for _ in 0..60 {
-                let name: String = (0..random_below(7)).map(|_| ['a', 'b', '/'][random_below(3) as usize]).collect();
+                let name: String =
+                    (0..random_below(7)).map(|_| ['a', 'b', '/'][random_below(3) as usize]).collect();
                 let (value, before) = (random_below(3), tree.clone());
                 tree.update(name.as_bytes(), |old| *old = value);
                 model.insert(name.clone(), value);
@@ -195,7 +198,10 @@ mod tests {
                 tree.visit_prefixes(name.as_bytes(), |value, is_exact| visited.push((*value, is_exact)));
                 visited.retain(|(value, _)| *value > 0);
                 let expected = model.iter().filter(|(other, _)| name.starts_with(other.as_str()));
-                assert_eq!(visited, expected.map(|(other, value)| (*value, *other == name)).collect::<Vec<_>>());
+                assert_eq!(
+                    visited,
+                    expected.map(|(other, value)| (*value, *other == name)).collect::<Vec<_>>()
+                );
                 assert_eq!(tree.get(name.as_bytes()).copied().unwrap_or(0), value);
                 let has_match = name.is_empty() || model.keys().any(|other| other.starts_with(&name));
                 assert_eq!(tree.has_prefix(name.as_bytes()), has_match, "{name:?} in {model:?}");
@@ -206,7 +212,8 @@ mod tests {
                     "{name:?} in {model:?}"
                 );
             }
-            let mut segments: Vec<_> = model.keys().filter_map(|name| Some(name.split_once('/')?.0)).collect();
+            let mut segments: Vec<_> =
+                model.keys().filter_map(|name| Some(name.split_once('/')?.0)).collect();
             segments.dedup();
             assert_eq!(tree.first_segments(), segments);
             let names: Vec<String> = tree.entries().into_iter().map(|(name, _)| name).collect();

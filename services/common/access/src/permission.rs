@@ -177,7 +177,8 @@ mod tests {
 
     #[test]
     fn finds_smallest_role_for_each_permission() {
-        let smallest: Vec<_> = Permission::ALL.iter().map(|permission| Role::smallest_with(*permission).as_str()).collect();
+        let smallest: Vec<_> =
+            Permission::ALL.iter().map(|permission| Role::smallest_with(*permission).as_str()).collect();
         assert_eq!(
             smallest,
             ["viewer", "publisher", "consumer", "developer", "operator", "owner", "auditor", "billing"]

@@ -178,7 +178,9 @@ mod tests {
     fn proof_is_bound_to_key_mechanism_and_exchange() {
         let (key, other) = (ApiKey::new(KeyId(1), [7; 32]), ApiKey::new(KeyId(1), [8; 32]));
         let verifiers = key.verifiers(&billing());
-        for (hash, other_hash) in [(ScramHash::Sha256, ScramHash::Sha512), (ScramHash::Sha512, ScramHash::Sha256)] {
+        for (hash, other_hash) in
+            [(ScramHash::Sha256, ScramHash::Sha512), (ScramHash::Sha512, ScramHash::Sha256)]
+        {
             let proof_for = |key: &ApiKey| {
                 Proof::new(billing(), hash, "said".into(), &key.reveal(), Salt::for_principal(&billing()))
             };
@@ -202,7 +204,8 @@ mod tests {
         assert_eq!(hex(&Salt::for_principal(&billing()).0), "2624f5d4e41c3ac64a2e2677dca59abc");
         assert_ne!(Salt::for_principal(&billing()), Salt::for_principal(&"user:billing".parse().unwrap()));
         let verifiers = ApiKey::new(KeyId(1), [7; 32]).verifiers(&billing());
-        let key_prefixes = |verifier: &Verifier| [hex(&verifier.stored_key[..8]), hex(&verifier.server_key[..8])];
+        let key_prefixes =
+            |verifier: &Verifier| [hex(&verifier.stored_key[..8]), hex(&verifier.server_key[..8])];
         assert_eq!(key_prefixes(&verifiers.sha256), ["9939b4adf2605c08", "247aab603287df22"]);
         assert_eq!(key_prefixes(&verifiers.sha512), ["63cbd813f0a7a5eb", "6a86ccedd08a87ab"]);
         assert_eq!(format!("{verifiers:?}"), "Verifiers { .. }");

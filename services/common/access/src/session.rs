@@ -138,11 +138,18 @@ mod tests {
         let mut sessions = Sessions::default();
         let now = Timestamp(1_000);
         let twelve_hours = 12 * 3600 * 1000;
-        assert_eq!(sessions.create(&token(1), &key(1, None), now).expires_at, Timestamp(1_000 + twelve_hours));
+        assert_eq!(
+            sessions.create(&token(1), &key(1, None), now).expires_at,
+            Timestamp(1_000 + twelve_hours)
+        );
         assert_eq!(sessions.create(&token(2), &key(2, Some(5_000)), now).expires_at, Timestamp(5_000));
-        let key_of =
-            |sessions: &Sessions, number, now| sessions.get(&token(number), Timestamp(now)).map(|session| session.key);
-        assert_eq!((key_of(&sessions, 1, 5_000), key_of(&sessions, 2, 4_999)), (Some(KeyId(1)), Some(KeyId(2))));
+        let key_of = |sessions: &Sessions, number, now| {
+            sessions.get(&token(number), Timestamp(now)).map(|session| session.key)
+        };
+        assert_eq!(
+            (key_of(&sessions, 1, 5_000), key_of(&sessions, 2, 4_999)),
+            (Some(KeyId(1)), Some(KeyId(2)))
+        );
         assert_eq!((key_of(&sessions, 2, 5_000), key_of(&sessions, 3, 1)), (None, None));
         assert_eq!(key_of(&sessions, 1, 1_000 + twelve_hours), None);
         sessions.remove(&token(1));
@@ -159,7 +166,8 @@ mod tests {
         let now = Timestamp(5_000);
         assert_eq!((sessions.0.len(), sessions.get(&token(0), now).is_some()), (MAX_SESSIONS, true));
         assert!(
-            sessions.get(&token(3 * MAX_SESSIONS as u64 - 1), now).is_some() && sessions.get(&token(1), now).is_none()
+            sessions.get(&token(3 * MAX_SESSIONS as u64 - 1), now).is_some()
+                && sessions.get(&token(1), now).is_none()
         );
         // A key without sessions evicts the oldest one.
         sessions.create(&token(9_999), &key(3, None), now);

@@ -1,7 +1,7 @@
 //! Generates and checks docs/reference/permissions.md. Regenerate it with `MERIDIAN_BLESS=1 cargo test -p
 //! meridian-access --test reference`.
 
-use meridian_access::{CALLS, Requirement, Permission, Role, Scope};
+use meridian_access::{CALLS, Permission, Requirement, Role, Scope};
 
 const PREAMBLE: &str = "\
 # Permissions
@@ -26,7 +26,9 @@ fn roles_table() -> String {
     let mut text = row(["role".to_owned()].into_iter().chain(columns));
     text += &row(vec!["---".to_owned(); Permission::ALL.len() + 1]);
     for role in Role::ALL {
-        let cells = Permission::ALL.iter().map(|permission| if role.allows(*permission) { "yes" } else { "" }.to_owned());
+        let cells = Permission::ALL
+            .iter()
+            .map(|permission| if role.allows(*permission) { "yes" } else { "" }.to_owned());
         text += &row([format!("`{role}`")].into_iter().chain(cells));
     }
     text

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use meridian_batch::{
-    BatchBuilder, Codec, Event, Limits, MaybeTraces, Step, CompletedStep, Traces, accept, sampled,
+    BatchBuilder, Codec, CompletedStep, Event, Limits, MaybeTraces, Step, Traces, accept, sampled,
 };
 use meridian_types::{Lane, Offset};
 
@@ -82,8 +82,10 @@ fn main() {
     let (off, on): (MaybeTraces, MaybeTraces) = (None, Some(Arc::new(Counter::default())));
     for events in [1, 64] {
         let (batch, batches) = (batch(events), EVENTS_PER_ROUND / events);
-        let search =
-            || sampled(&batch, &Limits::DEFAULT, 128, |_, _| true).map_or(0, |sampled_events| sampled_events.len() as u32);
+        let search = || {
+            sampled(&batch, &Limits::DEFAULT, 128, |_, _| true)
+                .map_or(0, |sampled_events| sampled_events.len() as u32)
+        };
         let mut times = [const { Vec::new() }; 4];
         for _ in 0..ROUNDS {
             times[0].push(time_per_batch(batches, || validate_only(black_box(&batch))));

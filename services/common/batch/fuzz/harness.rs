@@ -138,7 +138,10 @@ impl FuzzInput<'_> {
     fn event(&mut self) -> Event {
         let timestamp = Timestamp(self.number(6).min(MAX_TIMESTAMP as u64));
         let headers = (0..self.byte() % 4)
-            .map(|_| Header { key: String::from_utf8_lossy(self.take_bytes(16)).into_owned(), value: self.nullable_bytes() })
+            .map(|_| Header {
+                key: String::from_utf8_lossy(self.take_bytes(16)).into_owned(),
+                value: self.nullable_bytes(),
+            })
             .collect();
         Event { key: self.nullable_bytes(), value: self.nullable_bytes(), headers, timestamp }
     }

@@ -34,7 +34,9 @@ pub(crate) fn compress_after(
     codec: Codec,
     records: &[u8],
 ) -> Result<Option<Vec<u8>>, BatchError> {
-    if codec == Codec::None || records.len() > SAMPLING_THRESHOLD && !is_compressible(codec, &sample(records))? {
+    if codec == Codec::None
+        || records.len() > SAMPLING_THRESHOLD && !is_compressible(codec, &sample(records))?
+    {
         return Ok(None);
     }
     let mut compressed = vec![0; header_bytes];
@@ -143,7 +145,9 @@ mod tests {
 
     #[test]
     fn round_trips_at_block_boundaries() {
-        for bytes in [1, 13, LZ4_BLOCK_BYTES - 1, LZ4_BLOCK_BYTES, LZ4_BLOCK_BYTES + 1, 3 * LZ4_BLOCK_BYTES + 5] {
+        for bytes in
+            [1, 13, LZ4_BLOCK_BYTES - 1, LZ4_BLOCK_BYTES, LZ4_BLOCK_BYTES + 1, 3 * LZ4_BLOCK_BYTES + 5]
+        {
             for records in [text(bytes), noise(bytes), [text(bytes), noise(bytes)].concat()] {
                 for codec in [Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd] {
                     let mut compressed = Vec::new();

@@ -6,8 +6,8 @@ use std::iter::FusedIterator;
 use bytes::Bytes;
 use meridian_types::{Offset, Timestamp};
 
-use crate::validate::validate_with_records;
 use crate::record_reader::RecordReader;
+use crate::validate::validate_with_records;
 use crate::{BatchError, BatchInfo, BatchView, Event, Header, Limits, Record};
 
 /// Validates a batch like [`validate`](crate::validate), then returns its records.
@@ -65,7 +65,8 @@ impl Iterator for Records {
         }
         let mut headers = Vec::new();
         let slice = |part: Option<&[u8]>| part.map(|part| self.records.slice_ref(part));
-        let mut walk = RecordReader::new(&self.records[self.position..], self.next_index, self.base_timestamp);
+        let mut walk =
+            RecordReader::new(&self.records[self.position..], self.next_index, self.base_timestamp);
         let record = walk.next(&self.limits, |key, value| {
             headers.push(Header { key: key.to_owned(), value: slice(value) });
         });

@@ -192,13 +192,14 @@ fn lz4_blocks(mut bytes: &[u8], cap: usize) -> Result<Vec<u8>, BatchError> {
             records[filled..filled + block.len()].copy_from_slice(block);
             filled += block.len();
         } else {
-            let written =
-                decompress_into(block, &mut records[filled..filled + available]).map_err(|error| match error {
+            let written = decompress_into(block, &mut records[filled..filled + available]).map_err(
+                |error| match error {
                     DecompressError::OutputTooSmall { .. } if available < LZ4_BLOCK_BYTES => {
                         BatchError::Uncompressed { limit: cap }
                     }
                     error => invalid(Codec::Lz4, error),
-                })?;
+                },
+            )?;
             filled += written;
         }
         bytes = rest;

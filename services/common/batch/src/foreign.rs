@@ -56,7 +56,8 @@ pub fn reissue(bytes: &[u8], producer: Option<Producer>) -> Result<Bytes, BatchE
     let mut batch = BytesMut::from(bytes);
     (&mut batch[BASE_OFFSET..]).put_u64(0);
     (&mut batch[ATTRIBUTES..]).put_i16(view.attributes() & CODEC_MASK);
-    let (id, epoch, sequence) = producer.map_or((-1, -1, -1), |identity| (identity.id.0, identity.epoch.0, identity.sequence.get()));
+    let (id, epoch, sequence) =
+        producer.map_or((-1, -1, -1), |identity| (identity.id.0, identity.epoch.0, identity.sequence.get()));
     let mut out = &mut batch[PRODUCER_ID..];
     out.put_i64(id);
     out.put_i16(epoch);

@@ -5,8 +5,8 @@ use std::borrow::Cow;
 use meridian_types::Timestamp;
 
 use crate::decompress::decompress;
-use crate::trace_context::{TRACEPARENT, TraceContext};
 use crate::record_reader::RecordReader;
+use crate::trace_context::{TRACEPARENT, TraceContext};
 use crate::{BatchError, BatchView, Codec, Limits};
 
 /// An event that belongs to a sampled trace.

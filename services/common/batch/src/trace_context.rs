@@ -82,7 +82,10 @@ mod tests {
         assert_eq!((context.span_id, context.to_string().as_str()), (0xf0_67aa_0ba9_02b7, VALID));
         assert!(!VALID.replace("-01", "-02").parse::<TraceContext>().unwrap().is_sampled());
         let future_version = VALID.replacen("00", "cc", 1) + "-what-comes-later";
-        assert_eq!(future_version.parse::<TraceContext>().map(|future_version| future_version.trace_id), Ok(context.trace_id));
+        assert_eq!(
+            future_version.parse::<TraceContext>().map(|future_version| future_version.trace_id),
+            Ok(context.trace_id)
+        );
     }
 
     #[test]

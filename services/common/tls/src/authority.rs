@@ -103,7 +103,8 @@ impl Authority {
     /// # Errors
     /// Fails if the trust domain is invalid.
     pub fn new(trust_domain: &str, validity: Validity) -> Result<Self, TlsError> {
-        let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b".-_".contains(&byte);
+        let is_allowed =
+            |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b".-_".contains(&byte);
         if trust_domain.is_empty() || !trust_domain.bytes().all(is_allowed) {
             return Err(TlsError::Other(format!(
                 "invalid trust domain {trust_domain:?}: expected a lowercase name such as example.com"
@@ -112,7 +113,8 @@ impl Authority {
         let key = KeyPair::generate().map_err(generation_error)?;
         // Make the name unique. CAs with the same name are confused, so one's revocation list would be applied to the
         // other's certificates.
-        let key_suffix: String = key.public_key_raw().iter().skip(1).take(4).map(|b| format!("{b:02x}")).collect();
+        let key_suffix: String =
+            key.public_key_raw().iter().skip(1).take(4).map(|b| format!("{b:02x}")).collect();
         let mut params = base_params(&format!("Meridian CA {key_suffix}"), validity);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -136,7 +138,8 @@ impl Authority {
             .ok_or_else(|| malformed(certificate, "is not a CA created by `meridian pki init`".to_owned()))?;
         let private_key = files::read_private(key)?;
         let private_key = String::from_utf8_lossy(&private_key);
-        let private_key = KeyPair::from_pem(&private_key).map_err(|error| malformed(key, error.to_string()))?;
+        let private_key =
+            KeyPair::from_pem(&private_key).map_err(|error| malformed(key, error.to_string()))?;
         let issuer = Issuer::from_ca_cert_der(&chain[0], private_key)
             .map_err(|error| malformed(certificate, error.to_string()))?;
         if issuer.key_usages().is_empty() {
@@ -243,7 +246,8 @@ impl Authority {
         revoked: &[CertificateNames],
     ) -> Result<String, TlsError> {
         let now = OffsetDateTime::now_utc();
-        let RevocationList { mut entries, number } = previous.map_or(Ok(RevocationList::default()), RevocationList::read)?;
+        let RevocationList { mut entries, number } =
+            previous.map_or(Ok(RevocationList::default()), RevocationList::read)?;
         for entry in revoked {
             if !entries.iter().any(|(serial, _)| *serial == entry.serial) {
                 entries.push((entry.serial.clone(), now));
@@ -286,7 +290,9 @@ impl RevocationList {
         let (_, list) = parse_x509_crl(&list).map_err(|error| invalid(error.to_string()))?;
         let revoked = list.iter_revoked_certificates();
         Ok(Self {
-            entries: revoked.map(|entry| (entry.raw_serial().to_vec(), entry.revocation_date.to_datetime())).collect(),
+            entries: revoked
+                .map(|entry| (entry.raw_serial().to_vec(), entry.revocation_date.to_datetime()))
+                .collect(),
             number: list.crl_number().and_then(|number| u64::try_from(number).ok()).unwrap_or(0),
         })
     }

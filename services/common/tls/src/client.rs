@@ -14,10 +14,10 @@ use crate::error::{CertificateOwner, TlsError};
 use crate::files::TlsFiles;
 use crate::node_name::NodeName;
 use crate::read_ahead::ReadAhead;
-use crate::verification::{AnyHostVerifier, Verification};
-use crate::store::{Role, CertificateStore};
+use crate::store::{CertificateStore, Role};
 use crate::stream::MaybeTlsStream;
 use crate::trust::{ExpectedPeer, PeerCertificate, Verifier};
+use crate::verification::{AnyHostVerifier, Verification};
 
 /// Before a handshake, the files are checked for changes if the last check is older than this.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
@@ -136,8 +136,14 @@ impl ClientTls {
             }
         }
         // Only fully verified certificates are rechecked later.
-        let chain = stream.get_ref().1.peer_certificates().filter(|_| self.verification == Verification::Full);
+        let chain =
+            stream.get_ref().1.peer_certificates().filter(|_| self.verification == Verification::Full);
         let certificate = chain.and_then(|chain| PeerCertificate::new(chain, expected, trust));
-        Ok(MaybeTlsStream::tls(TlsStream::Client(stream), store.clone(), CertificateOwner::Server, certificate))
+        Ok(MaybeTlsStream::tls(
+            TlsStream::Client(stream),
+            store.clone(),
+            CertificateOwner::Server,
+            certificate,
+        ))
     }
 }

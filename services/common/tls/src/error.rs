@@ -45,14 +45,10 @@ pub enum TlsError {
     },
     /// A file contains no certificate.
     #[error("{} contains no certificate; a PEM certificate starts with -----BEGIN CERTIFICATE-----", file.display())]
-    NoCertificate {
-        file: PathBuf,
-    },
+    NoCertificate { file: PathBuf },
     /// A file contains no private key.
     #[error("{} contains no private key; a PEM private key starts with -----BEGIN PRIVATE KEY-----", file.display())]
-    NoKey {
-        file: PathBuf,
-    },
+    NoKey { file: PathBuf },
     /// A private key that is protected by a passphrase.
     #[error(
         "{} is encrypted with a passphrase, which is not supported; decrypt the key with `openssl pkey \
@@ -60,20 +56,13 @@ pub enum TlsError {
         key.display(),
         key.display()
     )]
-    EncryptedKey {
-        key: PathBuf,
-    },
+    EncryptedKey { key: PathBuf },
     /// A file contains no revocation list.
     #[error("{} contains no revocation list; a PEM revocation list starts with -----BEGIN X509 CRL-----", file.display())]
-    NoRevocationList {
-        file: PathBuf,
-    },
+    NoRevocationList { file: PathBuf },
     /// A file is damaged or in an unsupported format.
     #[error("{}: {reason}", file.display())]
-    Malformed {
-        file: PathBuf,
-        reason: String,
-    },
+    Malformed { file: PathBuf, reason: String },
     /// A certificate was given without its key, or a key without its certificate.
     #[error("{} cannot be used alone: specify both a certificate and its private key, or neither", file.display())]
     IncompleteKeyPair {
@@ -163,30 +152,22 @@ pub enum TlsError {
         "{owner} is an X.509 version 1 certificate, and TLS needs version 3; issue it again with a subjectAltName extension \
          (`openssl x509 -req -extfile FILE`), or with `meridian pki issue`"
     )]
-    OldVersion {
-        owner: CertificateOwner,
-    },
+    OldVersion { owner: CertificateOwner },
     /// A CA's certificate in the place of a leaf certificate.
     #[error(
         "{owner} is a CA certificate (basicConstraints CA:TRUE), and cannot identify a server or a \
          client. Issue a leaf certificate with CA:FALSE, and put the leaf certificate first in the file"
     )]
-    AuthorityAsLeaf {
-        owner: CertificateOwner,
-    },
+    AuthorityAsLeaf { owner: CertificateOwner },
     /// A certificate has been revoked.
     #[error("{owner} is revoked; issue a new certificate")]
-    Revoked {
-        owner: CertificateOwner,
-    },
+    Revoked { owner: CertificateOwner },
     /// A certificate's extended key usage does not allow this use.
     #[error(
         "{owner} has the wrong extended key usage: a server needs serverAuth, a client needs \
          clientAuth, and a node needs both"
     )]
-    WrongKeyUsage {
-        owner: CertificateOwner,
-    },
+    WrongKeyUsage { owner: CertificateOwner },
     /// The server's certificate does not include the host that was dialled.
     #[error(
         "the server's certificate is for {names}, not for {host}; connect with a name in the \
@@ -279,7 +260,7 @@ pub enum TlsError {
         reason: String,
     },
     /// The handshake did not finish in time.
-    #[error("the TLS handshake timed out after {} s", within.as_secs())]
+    #[error("the TLS handshake timed out after {} s", timeout.as_secs())]
     HandshakeTimeout {
         /// The timeout that elapsed.
         timeout: Duration,
@@ -320,7 +301,11 @@ impl TlsError {
         }
     }
 
-    pub(crate) fn from_rustls(error: &rustls::Error, owner: &CertificateOwner, ca_file: Option<&Path>) -> Self {
+    pub(crate) fn from_rustls(
+        error: &rustls::Error,
+        owner: &CertificateOwner,
+        ca_file: Option<&Path>,
+    ) -> Self {
         match error {
             rustls::Error::InvalidCertificate(error) => Self::from_certificate_error(error, owner, ca_file),
             rustls::Error::NoCertificatesPresented => Self::NoCertificatePresented,
@@ -330,31 +315,37 @@ impl TlsError {
         }
     }
 
-    fn from_certificate_error(error: &CertificateError, owner: &CertificateOwner, known: Option<&Path>) -> Self {
-        use CertificateError as Bad;
+    fn from_certificate_error(
+        error: &CertificateError,
+        owner: &CertificateOwner,
+        known: Option<&Path>,
+    ) -> Self {
+        use CertificateError as TlsCertificateError;
         let owner = owner.clone();
         match error {
-            Bad::ExpiredContext { time, not_after } => {
+            TlsCertificateError::ExpiredContext { time, not_after } => {
                 Self::Expired { owner, expired: system_time(*not_after), now: system_time(*time) }
             }
-            Bad::NotValidYetContext { time, not_before } => {
+            TlsCertificateError::NotValidYetContext { time, not_before } => {
                 Self::NotYetValid { owner, valid_from: system_time(*not_before), now: system_time(*time) }
             }
-            Bad::UnknownIssuer => {
+            TlsCertificateError::UnknownIssuer => {
                 let known = known.map(|file| format!("the CAs in {}", file.display()));
                 Self::UnknownAuthority {
                     owner,
                     trusted_cas: known.unwrap_or_else(|| "the CAs that this system trusts".to_owned()),
                 }
             }
-            Bad::Revoked => Self::Revoked { owner },
-            Bad::InvalidPurpose | Bad::InvalidPurposeContext { .. } => Self::WrongKeyUsage { owner },
-            Bad::NotValidForNameContext { expected, presented } => {
+            TlsCertificateError::Revoked => Self::Revoked { owner },
+            TlsCertificateError::InvalidPurpose | TlsCertificateError::InvalidPurposeContext { .. } => {
+                Self::WrongKeyUsage { owner }
+            }
+            TlsCertificateError::NotValidForNameContext { expected, presented } => {
                 let names: Vec<&str> = presented.iter().map(|name| bare_name(name)).collect();
                 let names = if names.is_empty() { "no host".to_owned() } else { names.join(", ") };
                 Self::WrongHost { host: expected.to_str().into_owned(), names }
             }
-            Bad::Other(other) => match other.0.downcast_ref::<Self>() {
+            TlsCertificateError::Other(other) => match other.0.downcast_ref::<Self>() {
                 Some(tls_error) => tls_error.clone(),
                 // rustls passes on these errors of webpki without variants of its own.
                 None => match other.to_string() {

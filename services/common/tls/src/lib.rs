@@ -12,11 +12,11 @@ mod names;
 mod node_name;
 mod probe;
 mod read_ahead;
-mod verification;
 mod server;
 mod store;
 mod stream;
 mod trust;
+mod verification;
 
 #[cfg(test)]
 mod tests;
@@ -29,8 +29,8 @@ pub use http_dialer::HttpDialer;
 pub use names::CertificateNames;
 pub use node_name::NodeName;
 pub use probe::probe;
-pub use verification::Verification;
 pub use server::ServerTls;
 pub use store::{Audience, TlsStatus};
 pub use stream::MaybeTlsStream;
 pub use trust::PeerCertificate;
+pub use verification::Verification;

@@ -14,7 +14,7 @@ use tokio_rustls::{TlsConnector, TlsStream};
 use crate::error::{CertificateOwner, TlsError};
 use crate::names::CertificateNames;
 use crate::read_ahead::ReadAhead;
-use crate::store::{Role, CertificateStore};
+use crate::store::{CertificateStore, Role};
 use crate::stream::MaybeTlsStream;
 use crate::trust::{impl_signature_checks, peer_port_error, provider};
 
@@ -61,7 +61,8 @@ impl ServerCertVerifier for AnyAuthority {
     ) -> Result<ServerCertVerified, Error> {
         let name_check = verify_server_name(&ParsedCertificate::try_from(end_entity)?, host);
         name_check.map_err(|error| peer_port_error(end_entity, host).unwrap_or(error))?;
-        let names = CertificateNames::from_der(end_entity).map_err(|reason| TlsError::Other(reason).into_rustls())?;
+        let names =
+            CertificateNames::from_der(end_entity).map_err(|reason| TlsError::Other(reason).into_rustls())?;
         names.check_time(CertificateOwner::Server, SystemTime::now()).map_err(TlsError::into_rustls)?;
         Ok(ServerCertVerified::assertion())
     }

@@ -14,7 +14,7 @@ use crate::client::ClientTls;
 use crate::error::{CertificateOwner, TlsError};
 use crate::files::TlsFiles;
 use crate::read_ahead::ReadAhead;
-use crate::store::{Audience, Role, CertificateStore, TlsStatus};
+use crate::store::{Audience, CertificateStore, Role, TlsStatus};
 use crate::stream::MaybeTlsStream;
 use crate::trust::PeerCertificate;
 
@@ -61,7 +61,11 @@ impl ServerTls {
 
     /// Creates a plaintext-only listener, which responds to TLS attempts with an explanation.
     pub fn disabled(audience: Audience) -> Self {
-        Self { audience, store: Arc::new(CertificateStore::empty(Role::Listener(audience))), allows_plaintext: true }
+        Self {
+            audience,
+            store: Arc::new(CertificateStore::empty(Role::Listener(audience))),
+            allows_plaintext: true,
+        }
     }
 
     /// Performs the handshake, or detects a plaintext client. A rejected client is told why if its protocol allows, and
@@ -139,8 +143,9 @@ impl ServerTls {
         let current = self.store.current();
         let Some(trust) = &current.trust else { return Ok(()) };
         let result = certificate.check(trust);
-        result
-            .map_err(|error| TlsError::from_rustls(&error, &certificate.owner(), self.store.files.ca.as_deref()))
+        result.map_err(|error| {
+            TlsError::from_rustls(&error, &certificate.owner(), self.store.files.ca.as_deref())
+        })
     }
 
     /// Returns a client that uses the same files, for connecting to other nodes.

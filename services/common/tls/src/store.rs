@@ -154,8 +154,14 @@ impl CertificateStore {
 
     /// Creates a store without files.
     pub fn empty(role: Role) -> Self {
-        let empty =
-            LoadedConfig { generation: 1, trust: None, server: None, client: None, local: None, ca_expires: None };
+        let empty = LoadedConfig {
+            generation: 1,
+            trust: None,
+            server: None,
+            client: None,
+            local: None,
+            ca_expires: None,
+        };
         Self::new(role, TlsFiles::default(), FileContents::default(), empty)
     }
 
@@ -234,7 +240,9 @@ impl CertificateStore {
         let Some(local) = &current.local else { return };
         let Some(remaining) = local.names.remaining_if_expiring(SystemTime::now()) else { return };
         let mut last_warning = self.last_warning.lock().unwrap_or_else(PoisonError::into_inner);
-        if last_warning.is_some_and(|(expiry, at)| expiry == local.names.not_after && at.elapsed() < EXPIRY_WARNING_INTERVAL) {
+        if last_warning.is_some_and(|(expiry, at)| {
+            expiry == local.names.not_after && at.elapsed() < EXPIRY_WARNING_INTERVAL
+        }) {
             return;
         }
         *last_warning = Some((local.names.not_after, Instant::now()));
@@ -256,7 +264,9 @@ impl CertificateStore {
     pub fn record_rejected(&self, from: SocketAddr, error: &TlsError) {
         self.refused.fetch_add(1, Ordering::Relaxed);
         let mut last_logged = self.last_logged.lock().unwrap_or_else(PoisonError::into_inner);
-        let should_log = last_logged.as_ref().is_none_or(|(last, at)| last != error || at.elapsed() >= REJECTION_LOG_INTERVAL);
+        let should_log = last_logged
+            .as_ref()
+            .is_none_or(|(last, at)| last != error || at.elapsed() >= REJECTION_LOG_INTERVAL);
         // Health checks and port scans just close the connection, and are not worth a warning.
         if *error == TlsError::ConnectionClosed || !should_log {
             tracing::debug!(listener = self.name(), %from, %error, "a connection was refused");
@@ -282,7 +292,9 @@ impl CertificateStore {
     pub fn check_local_validity(&self) -> Result<(), TlsError> {
         let current = self.current.load();
         match (&current.local, &self.files.certificate) {
-            (Some(local), Some(file)) => local.names.check_time(CertificateOwner::Local(file.clone()), SystemTime::now()),
+            (Some(local), Some(file)) => {
+                local.names.check_time(CertificateOwner::Local(file.clone()), SystemTime::now())
+            }
             _ => Ok(()),
         }
     }
@@ -292,7 +304,9 @@ impl CertificateStore {
     pub fn check_local_certificate(&self) -> Result<(), TlsError> {
         self.check_local_validity()?;
         let current = self.current.load();
-        if let (Some(LocalCertificate { is_ca: true, .. }), Some(file)) = (&current.local, &self.files.certificate) {
+        if let (Some(LocalCertificate { is_ca: true, .. }), Some(file)) =
+            (&current.local, &self.files.certificate)
+        {
             return Err(TlsError::AuthorityAsLeaf { owner: CertificateOwner::Local(file.clone()) });
         }
         let (Role::Listener(Audience::Nodes(local_node)), Some(local), Some(trust), Some(file)) =
@@ -301,7 +315,9 @@ impl CertificateStore {
             return Ok(());
         };
         let result = trust.check_local(local_node, &local.key.cert);
-        result.map_err(|error| TlsError::from_rustls(&error, &CertificateOwner::Local(file.clone()), self.files.ca.as_deref()))
+        result.map_err(|error| {
+            TlsError::from_rustls(&error, &CertificateOwner::Local(file.clone()), self.files.ca.as_deref())
+        })
     }
 
     /// Records whether `node` accepted this side's certificate in a handshake.
@@ -340,7 +356,12 @@ impl CertificateStore {
     }
 }
 
-fn load(role: Role, files: &TlsFiles, contents: &FileContents, generation: u64) -> Result<LoadedConfig, TlsError> {
+fn load(
+    role: Role,
+    files: &TlsFiles,
+    contents: &FileContents,
+    generation: u64,
+) -> Result<LoadedConfig, TlsError> {
     let local = match (&files.certificate, &files.key) {
         (Some(certificate), Some(key)) => Some(LocalCertificate::read(certificate, key, contents)?),
         _ => None,
@@ -352,7 +373,8 @@ fn load(role: Role, files: &TlsFiles, contents: &FileContents, generation: u64) 
         Role::Listener(_) if files.ca.is_none() => None,
         Role::Listener(_) | Role::Client => Some(Arc::new(TrustStore::read(files, contents, generation)?)),
     };
-    if let (Role::Listener(Audience::Nodes(local_node)), Some(LocalCertificate { names, .. })) = (role, &local)
+    if let (Role::Listener(Audience::Nodes(local_node)), Some(LocalCertificate { names, .. })) =
+        (role, &local)
         && names.node() != Some(local_node)
     {
         let file = files.certificate.clone().unwrap_or_default();
@@ -375,7 +397,11 @@ fn load(role: Role, files: &TlsFiles, contents: &FileContents, generation: u64) 
     let ca_expires = match &files.ca {
         Some(file) => {
             let authorities = files::certificates(file, &contents.ca)?;
-            authorities.iter().filter_map(|authority| CertificateNames::from_der(authority).ok()).map(|names| names.not_after).max()
+            authorities
+                .iter()
+                .filter_map(|authority| CertificateNames::from_der(authority).ok())
+                .map(|names| names.not_after)
+                .max()
         }
         None => None,
     };

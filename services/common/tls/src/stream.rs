@@ -53,8 +53,10 @@ impl<IO> MaybeTlsStream<IO> {
         owner: CertificateOwner,
         certificate: Option<PeerCertificate>,
     ) -> Self {
-        let watch =
-            certificate.map(|certificate| CertificateWatch { certificate, next_check: Box::pin(sleep(RECHECK_INTERVAL)) });
+        let watch = certificate.map(|certificate| CertificateWatch {
+            certificate,
+            next_check: Box::pin(sleep(RECHECK_INTERVAL)),
+        });
         Self { io: Inner::Tls(Box::new(io), store, owner), watch }
     }
 
@@ -116,10 +118,9 @@ impl<IO> MaybeTlsStream<IO> {
     /// Replaces a rustls error with the corresponding [`TlsError`].
     fn translate_error(&self, error: io::Error) -> io::Error {
         match &self.io {
-            Inner::Tls(_, store, owner) if error.kind() == io::ErrorKind::InvalidData => io::Error::new(
-                error.kind(),
-                TlsError::from_io(&error, owner, store.files.ca.as_deref()),
-            ),
+            Inner::Tls(_, store, owner) if error.kind() == io::ErrorKind::InvalidData => {
+                io::Error::new(error.kind(), TlsError::from_io(&error, owner, store.files.ca.as_deref()))
+            }
             _ => error,
         }
     }

@@ -146,7 +146,13 @@ impl TrustStore {
     ) -> Result<(), Error> {
         let algorithms = provider().signature_verification_algorithms.all;
         let end_entity = ParsedCertificate::try_from(end_entity)?;
-        rustls::client::verify_server_cert_signed_by_trust_anchor(&end_entity, &self.roots, intermediates, now, algorithms)
+        rustls::client::verify_server_cert_signed_by_trust_anchor(
+            &end_entity,
+            &self.roots,
+            intermediates,
+            now,
+            algorithms,
+        )
     }
 
     /// Checks that the presented chain is trusted and has the expected identity.
@@ -162,7 +168,8 @@ impl TrustStore {
                 self.client_verifier.verify_client_cert(end_entity, intermediates, now)?;
             }
             ExpectedPeer::Host(name) => {
-                let verified = self.server_verifier.verify_server_cert(end_entity, intermediates, name, &[], now);
+                let verified =
+                    self.server_verifier.verify_server_cert(end_entity, intermediates, name, &[], now);
                 verified.map_err(|error| peer_port_error(end_entity, name).unwrap_or(error))?;
             }
             ExpectedPeer::Node(_) => {
@@ -304,9 +311,16 @@ struct VerifiedChain {
 
 impl PeerCertificate {
     /// Wraps a `chain` that `trust` has verified. `None` if the chain is empty or cannot be parsed.
-    pub(crate) fn new(chain: &[CertificateDer<'_>], expected: ExpectedPeer, trust: &TrustStore) -> Option<Self> {
-        let parsed: Vec<CertificateNames> =
-            chain.iter().map(|certificate| CertificateNames::from_der(certificate)).collect::<Result<_, _>>().ok()?;
+    pub(crate) fn new(
+        chain: &[CertificateDer<'_>],
+        expected: ExpectedPeer,
+        trust: &TrustStore,
+    ) -> Option<Self> {
+        let parsed: Vec<CertificateNames> = chain
+            .iter()
+            .map(|certificate| CertificateNames::from_der(certificate))
+            .collect::<Result<_, _>>()
+            .ok()?;
         let expires_at = parsed.iter().map(|names| names.not_after).min()?;
         Some(Self(Arc::new(VerifiedChain {
             names: parsed.into_iter().next()?,
@@ -330,7 +344,9 @@ impl PeerCertificate {
     /// has expired.
     pub(crate) fn check(&self, trust: &TrustStore) -> Result<(), Error> {
         let verified = &*self.0;
-        if verified.verified_generation.load(Ordering::Relaxed) == trust.generation && SystemTime::now() < verified.expires_at {
+        if verified.verified_generation.load(Ordering::Relaxed) == trust.generation
+            && SystemTime::now() < verified.expires_at
+        {
             return Ok(());
         }
         self.check_uncached(trust)

@@ -85,7 +85,8 @@ mod tests {
             (shard.to_string().parse(), shard.origin.to_string().parse()),
             (Ok(shard), Ok(shard.origin))
         );
-        for invalid in ["", "r", "r1", "r1.", "r1.1.1", "us.1", "r+1.1", "r01.1", "r1.70000", "1.1", "r1.1/0"] {
+        for invalid in ["", "r", "r1", "r1.", "r1.1.1", "us.1", "r+1.1", "r01.1", "r1.70000", "1.1", "r1.1/0"]
+        {
             assert!(invalid.parse::<Origin>().is_err(), "{invalid:?}");
         }
         for invalid in ["us/3", "r1.1/", "r1.1/70000", "r1.1"] {

@@ -69,7 +69,11 @@ where
 
 fn buffer_settings<M: 'static>() -> BufferSettings {
     let is_chunk = [TypeId::of::<LinkResponse>(), TypeId::of::<Word>()].contains(&TypeId::of::<M>());
-    if is_chunk { BufferSettings::new(CHUNK_BUFFER_BYTES, CHUNK_BUFFER_BYTES) } else { BufferSettings::default() }
+    if is_chunk {
+        BufferSettings::new(CHUNK_BUFFER_BYTES, CHUNK_BUFFER_BYTES)
+    } else {
+        BufferSettings::default()
+    }
 }
 
 /// A decoder that checks the limits of a Publish request before decoding it.
@@ -199,7 +203,8 @@ mod tests {
 
     #[test]
     fn counts_publish_and_enforces_limits() {
-        for (events, headers) in [(0, 0), (1, 1), (MAX_PUBLISH_EVENTS, 10), (100, MAX_PUBLISH_HEADERS / 100)] {
+        for (events, headers) in [(0, 0), (1, 1), (MAX_PUBLISH_EVENTS, 10), (100, MAX_PUBLISH_HEADERS / 100)]
+        {
             let counts = PublishCounts { events, headers: events * headers };
             assert_eq!(count_publish(&publish(events, headers)), Ok(counts), "{events} × {headers}");
         }

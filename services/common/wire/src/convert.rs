@@ -13,10 +13,7 @@ pub enum WireError {
     Missing(&'static str),
     /// A number is out of range for its field.
     #[error("{field} {value} is out of range")]
-    Range {
-        field: &'static str,
-        value: u64,
-    },
+    Range { field: &'static str, value: u64 },
     /// The named field is not a valid UUID.
     #[error("{0} is not a valid UUID")]
     Uuid(&'static str),

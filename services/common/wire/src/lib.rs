@@ -10,8 +10,8 @@ mod error;
 mod rpc;
 
 pub use codec::{
-    BoundedCodec, BoundedDecoder, GRPC_PREFIX_BYTES, MAX_HTTP_FRAME_BYTES, MAX_PUBLISH_EVENTS, MAX_PUBLISH_HEADERS, PublishCounts,
-    count_publish, decode, frame_into, framed, frame_head,
+    BoundedCodec, BoundedDecoder, GRPC_PREFIX_BYTES, MAX_HTTP_FRAME_BYTES, MAX_PUBLISH_EVENTS,
+    MAX_PUBLISH_HEADERS, PublishCounts, count_publish, decode, frame_head, frame_into, framed,
 };
 pub use connected_node::ConnectedNode;
 pub use convert::{WireError, parse_origin, parse_uuid};

@@ -169,7 +169,9 @@ fn message<'a>(set: &'a mut FileDescriptorSet, name: &str) -> &'a mut Descriptor
 
 fn field<'a>(set: &'a mut FileDescriptorSet, message_name: &str, name: &str) -> &'a mut FieldDescriptorProto {
     let mut fields = message(set, message_name).field.iter_mut();
-    fields.find(|field| field.name() == name).unwrap_or_else(|| panic!("field {message_name}.{name} not found"))
+    fields
+        .find(|field| field.name() == name)
+        .unwrap_or_else(|| panic!("field {message_name}.{name} not found"))
 }
 
 fn method<'a>(set: &'a mut FileDescriptorSet, name: &str) -> &'a mut MethodDescriptorProto {
@@ -325,7 +327,10 @@ fn detects_every_kind_of_breaking_change() {
         let mut new = old.clone();
         change(&mut new);
         let (broken, _) = compare(&old, &new);
-        assert!(broken.iter().any(|fact| fact.starts_with(expected_prefix)), "{description} is not told: {broken:?}");
+        assert!(
+            broken.iter().any(|fact| fact.starts_with(expected_prefix)),
+            "{description} is not told: {broken:?}"
+        );
     }
 }
 
@@ -387,6 +392,9 @@ fn reports_additions_as_non_breaking() {
         change(&mut new);
         let (broken, added) = compare(&old, &new);
         assert!(broken.is_empty(), "{description} breaks nothing: {broken:?}");
-        assert!(added.iter().any(|fact| fact.starts_with(expected_prefix)), "{description} is not told: {added:?}");
+        assert!(
+            added.iter().any(|fact| fact.starts_with(expected_prefix)),
+            "{description} is not told: {added:?}"
+        );
     }
 }

@@ -49,9 +49,9 @@ impl CheckpointQueue {
             return Some(QueueItem::Checkpoint(epoch, first.clone()));
         }
         let mut frames = Vec::new();
-        while let Some((_, _, frame)) =
-            self.0.pop_front_if(|(frame_epoch, frame_source, frame)| (*frame_epoch, *frame_source) == (epoch, source) && !is_checkpoint(frame))
-        {
+        while let Some((_, _, frame)) = self.0.pop_front_if(|(frame_epoch, frame_source, frame)| {
+            (*frame_epoch, *frame_source) == (epoch, source) && !is_checkpoint(frame)
+        }) {
             frames.push(frame);
         }
         Some(QueueItem::Frames(epoch, source, frames))

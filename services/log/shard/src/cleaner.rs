@@ -7,16 +7,16 @@ use std::collections::{BTreeMap, HashMap};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use meridian_storage::compaction::{Compaction, CompactionError};
 use meridian_storage::index::{DeadBytes, Index, IndexError};
-use meridian_storage::compaction::{CompactionError, Compaction};
 use meridian_storage::{Entry, FrameLocation, WriterHandle, lower_priority};
 use meridian_types::{Clock, Seq, ShardId, Timestamp};
 
+use crate::compaction_throttle::CompactionThrottle;
+use crate::disk_pressure::{DiskFullPolicy, DiskPressure, EarlyDrop};
 use crate::lane_starts::{OldestEventCache, drop_before};
 use crate::retention_clock::{RetentionClock, add_duration};
-use crate::disk_pressure::{EarlyDrop, DiskPressure, DiskFullPolicy};
-use crate::compaction_throttle::CompactionThrottle;
-use crate::{RetentionLookup, ReadError, Reader};
+use crate::{ReadError, Reader, RetentionLookup};
 
 /// A file is compacted once 1/N of its frame bytes are dead.
 const DEAD_FRACTION_DIVISOR: u64 = 5;
@@ -50,7 +50,11 @@ pub struct CleanerConfig {
 
 impl Default for CleanerConfig {
     fn default() -> Self {
-        Self { interval: Duration::from_secs(10), max_dead_age: DEFAULT_MAX_DEAD_AGE, grace: Duration::from_secs(10) }
+        Self {
+            interval: Duration::from_secs(10),
+            max_dead_age: DEFAULT_MAX_DEAD_AGE,
+            grace: Duration::from_secs(10),
+        }
     }
 }
 
@@ -126,7 +130,8 @@ impl Cleaner {
         self.now = now;
         let mut report = CleanupReport::default();
         // A process that has run out of file descriptors cannot write either, although the disk has space.
-        let lacks_space = || self.writer.shortfall(self.writer.file_bytes()).is_ok_and(|missing_bytes| missing_bytes > 0);
+        let lacks_space =
+            || self.writer.shortfall(self.writer.file_bytes()).is_ok_and(|missing_bytes| missing_bytes > 0);
         let is_full = self.writer.is_full() && lacks_space();
         self.reader.holds().begin_pass(now, applied_marks(self.reader.index())?, is_full);
         let live_bytes = self.trim(now, &mut report)?;
@@ -155,7 +160,11 @@ impl Cleaner {
     pub fn next_scan_delay(&self, elapsed: Duration) -> Duration {
         let is_urgent = self.is_space_low || self.writer.is_full();
         let interval = self.config.interval;
-        if is_urgent { interval } else { (elapsed * SCAN_CPU_DIVISOR).clamp(interval, interval * MAX_INTERVAL_FACTOR) }
+        if is_urgent {
+            interval
+        } else {
+            (elapsed * SCAN_CPU_DIVISOR).clamp(interval, interval * MAX_INTERVAL_FACTOR)
+        }
     }
 
     fn update_throttle(&mut self) {
@@ -178,7 +187,10 @@ impl Cleaner {
             self.compacted.insert(file, last_round);
         } else if !self.is_out_of_space {
             let (min_backoff, max_backoff) = RETRY_BACKOFF_BOUNDS;
-            let backoff = self.retry_schedule.get(&file).map_or(min_backoff, |(_, previous)| max_backoff.min(*previous * 2));
+            let backoff = self
+                .retry_schedule
+                .get(&file)
+                .map_or(min_backoff, |(_, previous)| max_backoff.min(*previous * 2));
             self.retry_schedule.insert(file, (Instant::now() + backoff, backoff));
         }
         Ok(CleanupReport { compacted_files: u64::from(result?.is_some()), ..CleanupReport::default() })
@@ -193,7 +205,8 @@ impl Cleaner {
                 continue;
             }
             let Some(retention) = (self.retention_of)(lane.stream) else { continue };
-            let is_age_only = retention.retained_bytes.is_none() && retention.trimmed_to.is_none() && !retention.is_deleted;
+            let is_age_only =
+                retention.retained_bytes.is_none() && retention.trimmed_to.is_none() && !retention.is_deleted;
             if is_age_only && retention.max_age.is_none() {
                 continue;
             }
@@ -251,9 +264,13 @@ impl Cleaner {
                 let reclaimable = self.pressure.reclaimable_bytes(dead.bytes);
                 let frees_space = shortfall > 0 && reclaimable > 0;
                 shortfall = shortfall.saturating_sub(reclaimable);
-                frees_space || (self.pressure.is_dead_fraction(dead.bytes, DEAD_FRACTION_DIVISOR) && !is_still_expiring(dead))
+                frees_space
+                    || (self.pressure.is_dead_fraction(dead.bytes, DEAD_FRACTION_DIVISOR)
+                        && !is_still_expiring(dead))
             };
-            is_dead || self.is_overdue(dead) || blocking_files.as_ref().is_some_and(|files| files.contains(file))
+            is_dead
+                || self.is_overdue(dead)
+                || blocking_files.as_ref().is_some_and(|files| files.contains(file))
         });
         due.into_iter().map(|(file, _)| file).collect()
     }

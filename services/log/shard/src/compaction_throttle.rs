@@ -40,7 +40,9 @@ impl CompactionThrottle {
         if is_urgent || self.target_rate <= 0.0 {
             return min_pause;
         }
-        Duration::from_secs_f64((bytes as f64 / self.target_rate).min(MAX_PAUSE_SECS)).saturating_sub(elapsed).max(min_pause)
+        Duration::from_secs_f64((bytes as f64 / self.target_rate).min(MAX_PAUSE_SECS))
+            .saturating_sub(elapsed)
+            .max(min_pause)
     }
 }
 
@@ -68,16 +70,27 @@ mod tests {
     #[test]
     fn compacts_faster_than_volume_grows() {
         // The volume grows by half in 25 s.
-        let pause = throttle_for(20 * MB, 1_000 * MB, 500 * MB).pause_after(MB as usize / 10, WRITE_TIME, false);
+        let pause =
+            throttle_for(20 * MB, 1_000 * MB, 500 * MB).pause_after(MB as usize / 10, WRITE_TIME, false);
         assert_eq!(pause + WRITE_TIME, Duration::from_millis(5), "20 MB a second");
-        let busy = throttle_for(500 * MB, 1_000 * MB, 500 * MB).pause_after(MB as usize / 10, WRITE_TIME, false);
+        let busy =
+            throttle_for(500 * MB, 1_000 * MB, 500 * MB).pause_after(MB as usize / 10, WRITE_TIME, false);
         assert_eq!(busy, WRITE_TIME * MIN_PAUSE_FACTOR, "others need the disk, too");
     }
 
     #[test]
     fn uses_minimum_pause_when_space_is_low() {
-        assert_eq!(throttle_for(0, 1_000 * MB, MB).pause_after(MB as usize, WRITE_TIME, true), WRITE_TIME * MIN_PAUSE_FACTOR);
-        assert_eq!(throttle_for(0, 1_000 * MB, 1).pause_after(MB as usize, WRITE_TIME, false), Duration::from_millis(100) - WRITE_TIME);
-        assert_eq!(CompactionThrottle::default().pause_after(1, WRITE_TIME, false), WRITE_TIME * MIN_PAUSE_FACTOR);
+        assert_eq!(
+            throttle_for(0, 1_000 * MB, MB).pause_after(MB as usize, WRITE_TIME, true),
+            WRITE_TIME * MIN_PAUSE_FACTOR
+        );
+        assert_eq!(
+            throttle_for(0, 1_000 * MB, 1).pause_after(MB as usize, WRITE_TIME, false),
+            Duration::from_millis(100) - WRITE_TIME
+        );
+        assert_eq!(
+            CompactionThrottle::default().pause_after(1, WRITE_TIME, false),
+            WRITE_TIME * MIN_PAUSE_FACTOR
+        );
     }
 }

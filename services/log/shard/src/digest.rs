@@ -146,7 +146,12 @@ impl RangeState {
 impl DigestPass {
     pub fn new(reader: Reader, ranges: &[LaneRange]) -> Self {
         let range_states = ranges.iter().copied().map(RangeState::new).collect();
-        let mut pass = Self { reader, ranges: range_states, next_frames: BinaryHeap::new(), progress: DigestTotals::default() };
+        let mut pass = Self {
+            reader,
+            ranges: range_states,
+            next_frames: BinaryHeap::new(),
+            progress: DigestTotals::default(),
+        };
         (0..ranges.len()).for_each(|part| pass.advance(part));
         pass
     }

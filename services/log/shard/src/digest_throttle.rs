@@ -23,7 +23,8 @@ impl DigestThrottle {
         if self.volume_end.replace(end).is_some_and(|previous| previous != end) {
             self.last_write = Some(now);
         }
-        let is_writing = self.last_write.is_some_and(|last_write| now.duration_since(last_write) < WRITE_ACTIVITY_WINDOW);
+        let is_writing =
+            self.last_write.is_some_and(|last_write| now.duration_since(last_write) < WRITE_ACTIVITY_WINDOW);
         if is_writing { (elapsed * PAUSE_FACTOR).min(MAX_PAUSE) } else { Duration::ZERO }
     }
 }
@@ -36,9 +37,17 @@ mod tests {
     fn pauses_only_during_writes_and_caps_the_pause() {
         let (mut throttle, start) = (DigestThrottle::default(), Instant::now());
         let ms = Duration::from_millis;
-        assert_eq!(throttle.pause_after(ms(2), (1, 0), start), Duration::ZERO, "it is not known whether somebody does");
+        assert_eq!(
+            throttle.pause_after(ms(2), (1, 0), start),
+            Duration::ZERO,
+            "it is not known whether somebody does"
+        );
         assert_eq!(throttle.pause_after(ms(2), (1, 4096), start), 3 * ms(2));
-        assert_eq!(throttle.pause_after(ms(2), (1, 4096), start + WRITE_ACTIVITY_WINDOW / 2), 3 * ms(2), "a moment ago");
+        assert_eq!(
+            throttle.pause_after(ms(2), (1, 4096), start + WRITE_ACTIVITY_WINDOW / 2),
+            3 * ms(2),
+            "a moment ago"
+        );
         assert_eq!(throttle.pause_after(ms(2), (1, 4096), start + WRITE_ACTIVITY_WINDOW), Duration::ZERO);
         assert_eq!(throttle.pause_after(ms(9_000), (1, 8192), start + WRITE_ACTIVITY_WINDOW), MAX_PAUSE);
     }

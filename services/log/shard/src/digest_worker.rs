@@ -60,7 +60,10 @@ impl Reader {
             let mut pass = DigestPass::new(self.clone(), ranges);
             while is_awaited() && self.throttled_step(&mut pass, priority) {
                 let DigestTotals { events, bytes } = pass.progress();
-                on_progress(DigestTotals { events: completed.events + events, bytes: completed.bytes + bytes });
+                on_progress(DigestTotals {
+                    events: completed.events + events,
+                    bytes: completed.bytes + bytes,
+                });
             }
             if !is_awaited() {
                 return None;

@@ -10,7 +10,7 @@ use meridian_storage::index::IndexError;
 use meridian_types::{Lane, Offset, Seq, ShardId, Timestamp};
 
 use crate::lane_starts::{OldestEventCache, drop_before};
-use crate::{RetentionLookup, MirroredThrough, Reader};
+use crate::{MirroredThrough, Reader, RetentionLookup};
 
 /// Minimum free space, in volume files, so that compaction has space to rewrite live frames.
 const MIN_HEADROOM_FILES: u64 = 4;
@@ -73,9 +73,23 @@ pub(crate) struct DiskPressure {
 }
 
 impl DiskPressure {
-    pub fn new(reader: Reader, writer: WriterHandle, retention_of: RetentionLookup, policy: DiskFullPolicy) -> Self {
+    pub fn new(
+        reader: Reader,
+        writer: WriterHandle,
+        retention_of: RetentionLookup,
+        policy: DiskFullPolicy,
+    ) -> Self {
         let frame_bytes_per_file = writer.file_bytes();
-        Self { reader, writer, retention_of, policy, written_bytes: None, live_bytes: 0, frame_bytes_per_file, is_stuck: false }
+        Self {
+            reader,
+            writer,
+            retention_of,
+            policy,
+            written_bytes: None,
+            live_bytes: 0,
+            frame_bytes_per_file,
+            is_stuck: false,
+        }
     }
 
     /// Returns how many more bytes should be free. `live_bytes` is the total that all lanes retain.
@@ -113,9 +127,14 @@ impl DiskPressure {
         let DiskFullPolicy::DropOldest(mirrored_through) = self.policy.clone() else { return Ok(dropped) };
         // Count the space that is about to be reclaimed, or too much would be deleted. The active file frees none.
         let (last, _) = self.reader.volume().end();
-        let dead_files = self.reader.index().dead_bytes_by_file().into_iter().filter(|(file, _)| *file != last);
+        let dead_files =
+            self.reader.index().dead_bytes_by_file().into_iter().filter(|(file, _)| *file != last);
         let pending_reclaim = dead_files.map(|(_, dead)| self.reclaimable_bytes(dead.bytes)).sum();
-        let target_bytes = scale(shortfall.saturating_sub(pending_reclaim), self.frame_bytes_per_file, self.writer.file_bytes());
+        let target_bytes = scale(
+            shortfall.saturating_sub(pending_reclaim),
+            self.frame_bytes_per_file,
+            self.writer.file_bytes(),
+        );
         if target_bytes == 0 {
             self.is_stuck = false;
             return Ok(dropped);
@@ -166,7 +185,8 @@ impl DiskPressure {
         let (mut lanes, mut live_bytes) = (OldestFirst::new(), 0);
         for (lane, state) in self.reader.index().all_lanes()? {
             let retention = if state.start < state.end { (self.retention_of)(lane.stream) } else { None };
-            if retention.is_some_and(|retention| retention.max_age.is_some() || retention.retained_bytes.is_some())
+            if retention
+                .is_some_and(|retention| retention.max_age.is_some() || retention.retained_bytes.is_some())
                 && let Some(received) = oldest.received_at(&self.reader, lane, state.start)?
             {
                 live_bytes += state.bytes.saturating_sub(state.dropped_bytes);
@@ -179,7 +199,12 @@ impl DiskPressure {
 
     /// Returns a lane's start offset after deleting one chunk of mirrored frames, and the seq of the chunk's last
     /// frame. `None` if none of its frames are mirrored.
-    fn next_chunk(&self, lane: Lane, start: Offset, mirrored: Seq) -> Result<Option<(Offset, Seq)>, IndexError> {
+    fn next_chunk(
+        &self,
+        lane: Lane,
+        start: Offset,
+        mirrored: Seq,
+    ) -> Result<Option<(Offset, Seq)>, IndexError> {
         let max_bytes = self.writer.file_bytes() / CHUNKS_PER_FILE;
         let (mut before, mut bytes) = (None, 0);
         for frame in self.reader.index().read_lane(lane, start, MAX_CHUNK_FRAMES)? {

@@ -9,8 +9,14 @@ use meridian_types::Timestamp;
 pub fn frame_effects(frame: &Frame, location: FrameLocation) -> FrameEffects {
     let header = frame.header;
     let kept_rows = (header.kind == FrameKind::CursorCommit).then(|| frame.payload.clone());
-    let base_effects =
-        FrameEffects { header, location, producer: None, transaction: None, max_timestamp: Timestamp(0), state_rows: kept_rows };
+    let base_effects = FrameEffects {
+        header,
+        location,
+        producer: None,
+        transaction: None,
+        max_timestamp: Timestamp(0),
+        state_rows: kept_rows,
+    };
     if header.kind != FrameKind::Events {
         return base_effects;
     }

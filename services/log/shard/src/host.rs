@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use meridian_batch::MaybeTraces;
-use meridian_storage::index::{FrameEffects, Index, IndexError, LaneState};
 use meridian_storage::compaction::CompactionError;
+use meridian_storage::index::{FrameEffects, Index, IndexError, LaneState};
 use meridian_storage::{
     DroppedRun, Entry, FrameKind, Recovered, RecoveredShard, Submission, VolumeReader, WriterHandle,
 };
@@ -20,10 +20,10 @@ use tokio::time::Instant;
 
 use crate::cleaner::{Cleaner, CleanerConfig};
 use crate::disk_pressure::DiskFullPolicy;
-use crate::task::{PartitionCounts, ShardTask, PendingFrame};
+use crate::task::{PartitionCounts, PendingFrame, ShardTask};
 use crate::{
-    ShardKind, RetentionLookup, OpenPlan, Peers, Placement, VerifiedFrames, Reader, Recovery, RepairError, Replica, ShardHandle,
-    TailCache, Totals, frame_effects, tail,
+    OpenPlan, Peers, Placement, Reader, Recovery, RepairError, Replica, RetentionLookup, ShardHandle,
+    ShardKind, TailCache, Totals, VerifiedFrames, frame_effects, tail,
 };
 
 /// How long `close` waits for the shard tasks to finish.
@@ -166,7 +166,8 @@ impl ShardHost {
         for (lane, state) in host.shared.index.all_lanes()? {
             lanes.entry(state.shard).or_default().add(lane, &state);
         }
-        let local_shards = (0..config.shards).map(|no| ShardId { origin: config.local_origin, no: ShardNo(no) });
+        let local_shards =
+            (0..config.shards).map(|no| ShardId { origin: config.local_origin, no: ShardNo(no) });
         let indexed = host.shared.index.shards()?;
         let mut recovered_shards = recovered.shards;
         let ids: std::collections::BTreeSet<ShardId> = local_shards
@@ -175,7 +176,8 @@ impl ShardHost {
             .chain(host.promises.keys().copied())
             .collect();
         for id in ids {
-            let handle = host.start(id, lanes.remove(&id).unwrap_or_default(), recovered_shards.remove(&id))?;
+            let handle =
+                host.start(id, lanes.remove(&id).unwrap_or_default(), recovered_shards.remove(&id))?;
             host.shards.lock().insert(id, handle);
         }
         Ok(host)
@@ -192,8 +194,16 @@ impl ShardHost {
         let applied = index.applied(shard)?;
         let promised = self.promises.get(&shard).copied().unwrap_or_default();
         let recover_replica = |lanes: &LaneSummary| -> Result<Replica, OpenError> {
-            let recovery = Recovery { applied: index.applied(shard)?, lanes: lanes.next_offsets.clone(), promised };
-            Ok(Replica::recover(shard, config.local_node, config.boot, kind, recovery, config.producer_cache_size))
+            let recovery =
+                Recovery { applied: index.applied(shard)?, lanes: lanes.next_offsets.clone(), promised };
+            Ok(Replica::recover(
+                shard,
+                config.local_node,
+                config.boot,
+                kind,
+                recovery,
+                config.producer_cache_size,
+            ))
         };
         let mut lanes = lanes;
         let mut replica = recover_replica(&lanes)?;
@@ -204,7 +214,8 @@ impl ShardHost {
             self.shared.reader.relocate(shard, &recovered_shard.moved)?;
         }
         let is_past_incarnation = OpenPlan::is_past_incarnation(shard, config.local_origin, promised);
-        let mut plan = OpenPlan::new(recovered_shard.as_ref(), applied_seq, self.has_hidden_damage, is_past_incarnation);
+        let mut plan =
+            OpenPlan::new(recovered_shard.as_ref(), applied_seq, self.has_hidden_damage, is_past_incarnation);
         for (seq, place) in std::mem::take(&mut plan.replay) {
             let frame = match volume.read_expecting(place, shard, seq) {
                 Ok(frame) => frame,
@@ -219,7 +230,8 @@ impl ShardHost {
                 // again.
                 let before: Vec<FrameEffects> = unapplied.drain(..).map(|frame| frame.effects).collect();
                 index.apply(shard, &before)?;
-                let run = DroppedRun::from_checkpoint(&frame).map_err(|reason| OpenError::Checkpoint(shard, seq, reason))?;
+                let run = DroppedRun::from_checkpoint(&frame)
+                    .map_err(|reason| OpenError::Checkpoint(shard, seq, reason))?;
                 index.skip(shard, &run, place)?;
                 lanes = LaneSummary::from_index(shard, index)?;
                 replica = recover_replica(&lanes)?;
@@ -269,7 +281,9 @@ impl ShardHost {
             unapplied,
             totals: lanes.totals,
             mark_delay: config.mark_delay,
-            recovered_applied: recovered_shard.as_ref().map_or(Seq::ZERO, |recovered_shard| recovered_shard.applied),
+            recovered_applied: recovered_shard
+                .as_ref()
+                .map_or(Seq::ZERO, |recovered_shard| recovered_shard.applied),
         };
         let (handle, join_handle) = task.spawn();
         self.tasks.lock().push(join_handle);
@@ -482,8 +496,9 @@ impl ShardHost {
         let (index, writer) = (self.shared.index.clone(), self.shared.writer.clone());
         let is_damaged = !self.shared.reader.quarantine().first_per_shard().is_empty();
         let flush = move || {
-            writer
-                .with_free_space(|| writer.replay_points().save_to(&index, is_damaged).and_then(|()| index.flush()))
+            writer.with_free_space(|| {
+                writer.replay_points().save_to(&index, is_damaged).and_then(|()| index.flush())
+            })
         };
         match tokio::task::spawn_blocking(flush).await {
             Ok(Ok(())) => {}

@@ -90,9 +90,7 @@ pub enum Input {
         epoch: LeaderEpoch,
     },
     /// The promise for this epoch is synced to the volume.
-    Promised {
-        epoch: LeaderEpoch,
-    },
+    Promised { epoch: LeaderEpoch },
     /// The latest epoch that placement has started for this shard, queried since this process started.
     ///
     /// A damaged replica waits for this, because it may have lost its promises. None of them can be higher than this
@@ -130,9 +128,7 @@ pub enum Input {
     /// Rows with the state of this region's consumer groups.
     StoreRows(StoreRows),
     /// A linearizable read of the committed mark.
-    Read {
-        request: RequestId,
-    },
+    Read { request: RequestId },
     /// A frame that the origin committed, from a mirror link.
     Mirror {
         /// The mirror's epoch when the link requested the frame. Frames sent in an earlier epoch may not have been
@@ -286,10 +282,7 @@ pub enum Effect {
     },
     /// Send a message to another replica. It may be lost, so a replica that awaits a response asks again on a new
     /// connection.
-    Send {
-        to: NodeId,
-        message: Message,
-    },
+    Send { to: NodeId, message: Message },
     /// Stream the committed mark and every frame after `after`, applied or not, to a follower. Replaces any earlier
     /// feed to that node.
     Feed {
@@ -302,15 +295,9 @@ pub enum Effect {
     /// Stop all feeds, because this node no longer leads.
     StopFeeding,
     /// Acknowledge a committed publish.
-    Ack {
-        request: RequestId,
-        ack: Ack,
-    },
+    Ack { request: RequestId, ack: Ack },
     /// Reject a publish or a read, which had no effect.
-    Reject {
-        request: RequestId,
-        reason: Rejection,
-    },
+    Reject { request: RequestId, reason: Rejection },
     /// Respond to a read. Every publish acknowledged before the read arrived is at or below `committed`.
     ReadConfirmed {
         request: RequestId,

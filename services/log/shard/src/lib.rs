@@ -10,27 +10,26 @@
 //! trimmed ≤ checkpointed ≤ applied ≤ min(committed, flushed)        max(committed, flushed) ≤ appended (leader)
 //! ```
 
-mod pending_requests;
 pub mod checkpoint_queue;
+mod cleaner;
+mod compaction_throttle;
 mod digest;
 mod digest_throttle;
 mod digest_worker;
-mod cleaner;
+mod disk_pressure;
 mod effects;
 mod handle;
-mod retention_holds;
 mod host;
+mod invariants;
 mod io;
-mod retention;
 mod lane_starts;
 mod marks;
 mod message;
 mod open_plan;
-mod retention_clock;
 mod past_producers;
 mod peers;
+mod pending_requests;
 mod placement;
-mod disk_pressure;
 mod producers;
 mod progress;
 mod quarantine;
@@ -38,39 +37,41 @@ mod read;
 mod repair;
 mod replica;
 mod replica_set;
-mod invariants;
-mod compaction_throttle;
+mod retention;
+mod retention_clock;
+mod retention_holds;
 mod tail;
 mod task;
 #[cfg(test)]
 mod tests_support;
 mod traced;
 
-pub use pending_requests::{PublishError, Reply};
+pub use cleaner::{CleanerConfig, CleanupReport};
 pub use digest::{DigestPass, DigestTotals, LaneDigest, LaneRange};
-pub use digest_worker::{MAX_LANES_PER_PASS, DigestPriority};
-pub use cleaner::{CleanupReport, CleanerConfig};
+pub use digest_worker::{DigestPriority, MAX_LANES_PER_PASS};
+pub use disk_pressure::{DiskFullPolicy, EarlyDrop};
 pub use effects::frame_effects;
 pub use handle::{QueuePermit, ShardHandle};
-pub use retention_holds::{RetentionHolds, MirroredThrough};
 pub use host::{HostConfig, OpenError, ShardHost, VolumeUsage};
 pub use io::{
-    Ack, KeyPartitioning, ReplicationError, Effect, Election, FenceResponse, Input, StoreRows, Publish, Rejection, RequestId,
+    Ack, Effect, Election, FenceResponse, Input, KeyPartitioning, Publish, Rejection, ReplicationError,
+    RequestId, StoreRows,
 };
-pub use retention::{LaneRetention, RetentionLookup};
 pub use marks::Marks;
 pub use message::{LogPoint, Message};
 pub use open_plan::OpenPlan;
 pub use past_producers::past_producer;
 pub use peers::{NoPeers, Peers};
+pub use pending_requests::{PublishError, Reply};
 pub use placement::{GroupPlacement, Placement, SoleReplica};
-pub use disk_pressure::{EarlyDrop, DiskFullPolicy};
 pub use producers::{ProducerCache, SequenceCheck};
 pub use progress::{Progress, Totals};
 pub use quarantine::Quarantine;
 pub use read::{LaneFrames, ReadError, Reader};
-pub use repair::{DamagedRange, RepairVerifier, VerifiedFrames, RepairError};
-pub use replica::{ShardKind, Recovery, Replica};
+pub use repair::{DamagedRange, RepairError, RepairVerifier, VerifiedFrames};
+pub use replica::{Recovery, Replica, ShardKind};
 pub use replica_set::ReplicaSet;
+pub use retention::{LaneRetention, RetentionLookup};
+pub use retention_holds::{MirroredThrough, RetentionHolds};
 pub use tail::{Tail, TailCache};
 pub use task::PartitionCounts;

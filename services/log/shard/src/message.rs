@@ -31,9 +31,7 @@ impl LogPoint {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Message {
     /// From the leader: announces its leadership. Probes that arrived before it became leader were not answered.
-    NewLeader {
-        epoch: LeaderEpoch,
-    },
+    NewLeader { epoch: LeaderEpoch },
     /// From a follower: asks whether the leader has `point`. The first probe is for the follower's log end.
     Probe {
         /// The epoch of the leader that the sender follows.

@@ -28,7 +28,12 @@ impl OpenPlan {
     ///
     /// `has_hidden_damage` means that the volume has a damaged area with unknown contents. For `is_past`, see
     /// [`OpenPlan::is_past_incarnation`].
-    pub fn new(recovered: Option<&RecoveredShard>, applied: Seq, has_hidden_damage: bool, is_past: bool) -> Self {
+    pub fn new(
+        recovered: Option<&RecoveredShard>,
+        applied: Seq,
+        has_hidden_damage: bool,
+        is_past: bool,
+    ) -> Self {
         let mut plan = Self::default();
         match recovered {
             Some(recovered) => plan.add_recovered(recovered, applied, is_past),
@@ -103,7 +108,8 @@ impl OpenPlan {
             // (invariant 4). Those that already did are mirrored back from there. The index's mark may lag behind the
             // one in the volume.
             let known_applied = recovered.applied.max(applied);
-            self.replay = recovered.frames.iter().copied().take_while(|(seq, _)| *seq <= known_applied).collect();
+            self.replay =
+                recovered.frames.iter().copied().take_while(|(seq, _)| *seq <= known_applied).collect();
             self.discard_from = (end > known_applied).then_some(known_applied.next());
         } else {
             self.replay.clone_from(&recovered.frames);
@@ -155,8 +161,11 @@ mod tests {
 
     #[test]
     fn doubt_starts_at_lowest_affected_seq() {
-        let both =
-            RecoveredShard { missing: vec![Seq(8)..=Seq(8)], unsure_from: Some(Seq(4)), ..recovered_shard(4..=9) };
+        let both = RecoveredShard {
+            missing: vec![Seq(8)..=Seq(8)],
+            unsure_from: Some(Seq(4)),
+            ..recovered_shard(4..=9)
+        };
         assert_eq!(OpenPlan::new(Some(&both), Seq(3), true, false).doubt_from, Some(Seq(4)));
     }
 
@@ -173,13 +182,18 @@ mod tests {
             (4, promised(3), false),
             (4, promised(2), true),
         ] {
-            assert_eq!(OpenPlan::is_past_incarnation(shard, origin(local_origin), promised), is_past, "{local_origin} {promised:?}");
+            assert_eq!(
+                OpenPlan::is_past_incarnation(shard, origin(local_origin), promised),
+                is_past,
+                "{local_origin} {promised:?}"
+            );
         }
     }
 
     #[test]
     fn hidden_damage_and_recorded_doubt_put_log_in_doubt() {
-        let maybe_hidden = RecoveredShard { unsure_from: Some(Seq(3)), doubt: Some(Seq(7)), ..recovered_shard(6..=9) };
+        let maybe_hidden =
+            RecoveredShard { unsure_from: Some(Seq(3)), doubt: Some(Seq(7)), ..recovered_shard(6..=9) };
         assert_eq!(OpenPlan::new(Some(&maybe_hidden), Seq(5), true, false).doubt_from, Some(Seq(6)));
         let doubt = RecoveredShard { doubt: Some(Seq(7)), ..recovered_shard(6..=9) };
         assert_eq!(OpenPlan::new(Some(&doubt), Seq(5), false, false).doubt_from, Some(Seq(7)));

@@ -218,7 +218,12 @@ mod tests {
         producers
     }
 
-    fn check_sequence(producers: &mut ProducerCache, epoch: i16, sequence: i32, events: u32) -> SequenceCheck {
+    fn check_sequence(
+        producers: &mut ProducerCache,
+        epoch: i16,
+        sequence: i32,
+        events: u32,
+    ) -> SequenceCheck {
         producers.check_sequence(LANE.0, LANE.1, producer(epoch, sequence), events)
     }
 
@@ -253,7 +258,11 @@ mod tests {
     #[test]
     fn unknown_producer_must_start_at_sequence_zero() {
         let mut producers = ProducerCache::new(8);
-        assert_eq!(check_sequence(&mut producers, 0, 0, 1), SequenceCheck::Expired, "the index was not asked");
+        assert_eq!(
+            check_sequence(&mut producers, 0, 0, 1),
+            SequenceCheck::Expired,
+            "the index was not asked"
+        );
         producers.load(LANE.0, LANE.1, ProducerId(7), None);
         assert_eq!(check_sequence(&mut producers, 0, 4, 1), SequenceCheck::Expired);
         assert_eq!(check_sequence(&mut producers, 0, 0, 1), SequenceCheck::New);
@@ -283,13 +292,19 @@ mod tests {
         let mut producers = ProducerCache::new(8);
         producers.load(LANE.0, LANE.1, ProducerId(7), None);
         producers.load_past(LANE.0, LANE.1, ProducerId(7), (origin, past));
-        let SequenceCheck::DuplicateInPast(past_origin, original) = check_sequence(&mut producers, 0, 20, 10) else { panic!("a twin") };
+        let SequenceCheck::DuplicateInPast(past_origin, original) = check_sequence(&mut producers, 0, 20, 10)
+        else {
+            panic!("a twin")
+        };
         assert_eq!((past_origin, original.base_offset), (origin, Offset(20)));
         assert_eq!(check_sequence(&mut producers, 0, 0, 1), SequenceCheck::OutOfSequence(30));
         assert_eq!(check_sequence(&mut producers, 0, 30, 1), SequenceCheck::New);
         producers.record_append(LANE, producer(0, 30), 1, (Offset(0), Seq(2), Hlc(9)));
         assert!(matches!(check_sequence(&mut producers, 0, 30, 1), SequenceCheck::Duplicate(_)));
-        assert!(matches!(check_sequence(&mut producers, 0, 10, 10), SequenceCheck::DuplicateInPast(..)), "still");
+        assert!(
+            matches!(check_sequence(&mut producers, 0, 10, 10), SequenceCheck::DuplicateInPast(..)),
+            "still"
+        );
         assert_eq!(check_sequence(&mut producers, 0, 31, 1), SequenceCheck::New);
         assert_eq!(check_sequence(&mut producers, 1, 0, 1), SequenceCheck::New, "a new epoch begins anew");
     }

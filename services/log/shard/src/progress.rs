@@ -3,7 +3,7 @@
 use meridian_storage::Chain;
 use meridian_types::{Hlc, LeaderEpoch, NodeId, Seq};
 
-use crate::{ReplicationError, Replica};
+use crate::{Replica, ReplicationError};
 
 /// Totals over the applied frames of a shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -57,7 +57,13 @@ pub struct Progress {
 impl Progress {
     /// Builds a snapshot from a replica and the state that its task tracks. `hlc` and `totals` refer to the applied
     /// frames.
-    pub fn new(replica: &Replica, hlc: Hlc, totals: Totals, persisted_applied: Seq, fault: Option<ReplicationError>) -> Self {
+    pub fn new(
+        replica: &Replica,
+        hlc: Hlc,
+        totals: Totals,
+        persisted_applied: Seq,
+        fault: Option<ReplicationError>,
+    ) -> Self {
         let marks = replica.marks();
         Self {
             appended: marks.appended,

@@ -6,17 +6,18 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use meridian_storage::index::{
-    TransactionStatuses, Index, IndexError, LaneChanges, LaneState, IndexedFrame, OpenTransaction, ProducerState,
+    Index, IndexError, IndexedFrame, LaneChanges, LaneState, OpenTransaction, ProducerState,
+    TransactionStatuses,
 };
 use meridian_storage::{
-    Chain, Frame, FrameHeader, StateRow, FrameLocation, ReadError as VolumeReadError, VolumeReader,
+    Chain, Frame, FrameHeader, FrameLocation, ReadError as VolumeReadError, StateRow, VolumeReader,
 };
 use meridian_types::{Lane, LogEpoch, Offset, ProducerId, Seq, ShardId, StreamId, Timestamp};
 use parking_lot::{FairMutex, RwLock};
 
 use crate::digest_throttle::DigestThrottle;
 use crate::tail::UnappliedFrame;
-use crate::{RetentionHolds, LogPoint, Quarantine, Tail};
+use crate::{LogPoint, Quarantine, RetentionHolds, Tail};
 
 /// Maximum number of index rows read at a time.
 const MAX_LOOKUP_ROWS: usize = 1024;
@@ -205,7 +206,9 @@ impl Reader {
     /// the log ends before `from`.
     pub fn log_cached(&self, shard: ShardId, from: Seq, max_bytes: usize) -> Option<Vec<Frame>> {
         let tail = self.tail(shard)?;
-        let Some(unapplied) = tail.unapplied(from, max_bytes) else { return tail.frames_from(from, max_bytes) };
+        let Some(unapplied) = tail.unapplied(from, max_bytes) else {
+            return tail.frames_from(from, max_bytes);
+        };
         let in_memory = |frame| match frame {
             UnappliedFrame::InMemory(frame) => Some(frame),
             UnappliedFrame::OnDisk(..) => None,
@@ -250,7 +253,11 @@ impl Reader {
                 None => return Ok(None),
             },
         };
-        Ok(Some(self.quarantine_on_error(shard, first, self.volume.read_header_expecting(place, shard, first))?))
+        Ok(Some(self.quarantine_on_error(
+            shard,
+            first,
+            self.volume.read_header_expecting(place, shard, first),
+        )?))
     }
 
     /// Returns the header of the frame that contains the event at `offset`. `None` if the event does not exist or was
@@ -361,8 +368,12 @@ impl Reader {
                 bytes += place.len as usize;
                 let frame = match self.tail(shard).and_then(|tail| tail.get(seq)) {
                     Some(frame) => Ok(frame),
-                    None if active_window.is_some() => self.quarantine_on_error(shard, seq, span_reader.read(place, shard, seq)),
-                    None => self.quarantine_on_error(shard, seq, self.volume.read_expecting(place, shard, seq)),
+                    None if active_window.is_some() => {
+                        self.quarantine_on_error(shard, seq, span_reader.read(place, shard, seq))
+                    }
+                    None => {
+                        self.quarantine_on_error(shard, seq, self.volume.read_expecting(place, shard, seq))
+                    }
                 };
                 match frame {
                     Ok(frame) => frames.push(frame),
@@ -390,7 +401,12 @@ impl Reader {
     ///
     /// # Errors
     /// Fails if the index cannot be read.
-    pub fn transaction_outcomes(&self, lane: Lane, from: Offset, to: Offset) -> Result<TransactionStatuses, ReadError> {
+    pub fn transaction_outcomes(
+        &self,
+        lane: Lane,
+        from: Offset,
+        to: Offset,
+    ) -> Result<TransactionStatuses, ReadError> {
         Ok(self.index.transaction_statuses(lane, from, to)?)
     }
 

@@ -3,7 +3,7 @@
 //! A replacement is stored in the volume and the index only if the hash chains on both sides of the damaged range prove
 //! that it is identical to the original.
 
-use meridian_storage::index::{IndexError, CompactionResult};
+use meridian_storage::index::{CompactionResult, IndexError};
 use meridian_storage::{
     Chain, DroppedRun, Entry, Frame, FrameHeader, FrameKind, FrameLocation, Submission, WriterHandle,
 };
@@ -196,7 +196,9 @@ impl Reader {
     pub fn relocate(&self, shard: ShardId, moved: &[(Seq, FrameLocation)]) -> Result<(), IndexError> {
         for &(seq, place) in moved {
             // A frame that is not in the index has been dropped since.
-            let Some(indexed_place) = self.index().location(shard, seq)?.filter(|indexed_place| *indexed_place != place) else {
+            let Some(indexed_place) =
+                self.index().location(shard, seq)?.filter(|indexed_place| *indexed_place != place)
+            else {
                 continue;
             };
             match self.volume().read_header_expecting(place, shard, seq) {
@@ -224,12 +226,21 @@ impl Reader {
     ///
     /// Otherwise its frames would later be dropped as part of a different run, and an index cannot be rebuilt from
     /// overlapping checkpoints.
-    fn replay_checkpoint(&self, shard: ShardId, seq: Seq, place: FrameLocation, from: FrameLocation) -> Result<(), IndexError> {
+    fn replay_checkpoint(
+        &self,
+        shard: ShardId,
+        seq: Seq,
+        place: FrameLocation,
+        from: FrameLocation,
+    ) -> Result<(), IndexError> {
         // A damaged checkpoint is not needed here, so skip it.
         let frame = self.volume().read_expecting(place, shard, seq).ok();
-        let Some(run) = frame.and_then(|frame| DroppedRun::from_checkpoint(&frame).ok()) else { return Ok(()) };
+        let Some(run) = frame.and_then(|frame| DroppedRun::from_checkpoint(&frame).ok()) else {
+            return Ok(());
+        };
         let now = run.end().hlc.time();
-        let update = CompactionResult { file: from.file, dropped: vec![(run, place)], ..CompactionResult::default() };
+        let update =
+            CompactionResult { file: from.file, dropped: vec![(run, place)], ..CompactionResult::default() };
         self.index().apply_compaction(shard, &update, now)
     }
 
@@ -257,7 +268,11 @@ impl Reader {
     ///
     /// # Errors
     /// Fails if the index cannot be updated.
-    pub fn record_repaired(&self, verified: &VerifiedFrames, places: Vec<Option<FrameLocation>>) -> Result<u64, IndexError> {
+    pub fn record_repaired(
+        &self,
+        verified: &VerifiedFrames,
+        places: Vec<Option<FrameLocation>>,
+    ) -> Result<u64, IndexError> {
         let VerifiedFrames { shard, frames } = verified;
         let (Some(first), Some(last)) = (frames.first(), frames.last()) else { return Ok(0) };
         let range = first.header.seq..=last.header.seq;
@@ -329,7 +344,10 @@ mod tests {
             assert!(matches!(verifier.finish(), Err(RepairError::ChainMismatch(_))));
         }
         let mut verifier = RepairVerifier::new(range(&log, 3, 4));
-        assert!(matches!(verifier.push(log[3].clone()), Err(RepairError::UnexpectedFrame { .. })), "one is left out");
+        assert!(
+            matches!(verifier.push(log[3].clone()), Err(RepairError::UnexpectedFrame { .. })),
+            "one is left out"
+        );
         verifier.push(log[2].clone()).unwrap();
         assert!(matches!(verifier.finish(), Err(RepairError::ChainMismatch(_))), "and one is missing");
     }

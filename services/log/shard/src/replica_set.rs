@@ -106,6 +106,10 @@ mod tests {
         assert_eq!(tracker.majority_flushed(), Seq(0), "what was reported before the match stays uncounted");
         tracker.record_flush(NodeId(2), Seq(2));
         assert_eq!(tracker.majority_flushed(), Seq(2));
-        assert_eq!(tracker.tracker_for(NodeId(4)), Some(Seq(9)), "a learner's progress is known all the same");
+        assert_eq!(
+            tracker.tracker_for(NodeId(4)),
+            Some(Seq(9)),
+            "a learner's progress is known all the same"
+        );
     }
 }

@@ -57,15 +57,22 @@ impl LaneRetention {
         }
         if let Some(age) = self.max_age {
             let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
-            let expired_end = start_by_age(reader, lane, state, start, Timestamp(now.0.saturating_sub(age_ms)))?;
-            start = reader.holds().hold_for_readers(reader.index(), lane_key, start..expired_end, (now, age))?;
+            let expired_end =
+                start_by_age(reader, lane, state, start, Timestamp(now.0.saturating_sub(age_ms)))?;
+            start =
+                reader.holds().hold_for_readers(reader.index(), lane_key, start..expired_end, (now, age))?;
         }
         Ok(reader.holds().hold_for_mirrors(reader.index(), lane_key, trimmed..start)?)
     }
 }
 
 /// Returns the latest start offset that leaves at least `retained_bytes` in the lane.
-fn start_by_bytes(index: &Index, lane: Lane, state: &LaneState, retained_bytes: u64) -> Result<Offset, ReadError> {
+fn start_by_bytes(
+    index: &Index,
+    lane: Lane,
+    state: &LaneState,
+    retained_bytes: u64,
+) -> Result<Offset, ReadError> {
     let (mut start, mut stored_bytes) = (state.start, state.bytes.saturating_sub(state.dropped_bytes));
     while stored_bytes > retained_bytes {
         let rows = index.read_lane(lane, start, ROWS_PER_LOOKUP)?;
@@ -73,8 +80,8 @@ fn start_by_bytes(index: &Index, lane: Lane, state: &LaneState, retained_bytes: 
             break;
         }
         for frame in rows {
-            let remaining =
-                stored_bytes.saturating_sub(u64::from(frame.location.len).saturating_sub(FRAME_HEADER_BYTES as u64));
+            let remaining = stored_bytes
+                .saturating_sub(u64::from(frame.location.len).saturating_sub(FRAME_HEADER_BYTES as u64));
             if remaining < retained_bytes {
                 return Ok(start);
             }

@@ -53,7 +53,8 @@ impl RetentionClock {
         self.last = Some((now, at));
         index.put_cursor(CursorKind::Clock, &[], &now.0.to_be_bytes())?;
         if self.distrusted_for != previous_distrust {
-            let distrusted_for = self.distrusted_for.map(|distrusted_for| millis(distrusted_for).to_be_bytes().to_vec());
+            let distrusted_for =
+                self.distrusted_for.map(|distrusted_for| millis(distrusted_for).to_be_bytes().to_vec());
             index.put_cursor(CursorKind::Clock, DISTRUST_KEY, &distrusted_for.unwrap_or_default())?;
         }
         Ok(now)

@@ -105,7 +105,9 @@ impl RetentionHolds {
     ) -> Result<Offset, IndexError> {
         let to = expired.end;
         let policy = self.policy.get().filter(|_| !expired.is_empty());
-        let Some(mirrored) = policy.and_then(|policy| (policy.mirrored_through)(shard)) else { return Ok(to) };
+        let Some(mirrored) = policy.and_then(|policy| (policy.mirrored_through)(shard)) else {
+            return Ok(to);
+        };
         let (cached, pass, max_bytes) = {
             let state = self.state.lock();
             (state.lanes.get(&lane).copied(), state.pass, state.lane_limit)
@@ -229,7 +231,12 @@ fn bytes_within(index: &Index, lane: Lane, range: Range<Offset>) -> Result<u64, 
 }
 
 /// Releases the oldest frames until at most `max_bytes` remain.
-fn trim_to_limit(index: &Index, lane: Lane, mut held_range: HeldRange, max_bytes: u64) -> Result<HeldRange, IndexError> {
+fn trim_to_limit(
+    index: &Index,
+    lane: Lane,
+    mut held_range: HeldRange,
+    max_bytes: u64,
+) -> Result<HeldRange, IndexError> {
     while held_range.bytes > max_bytes && held_range.from < held_range.to {
         let rows = index.read_lane(lane, held_range.from, ROWS_PER_LOOKUP)?;
         if rows.is_empty() {
@@ -287,7 +294,8 @@ mod tests {
         let frames = index.read_lane(lane, Offset(0), 100).unwrap();
         for seq in 0..=31 {
             for (from, to) in [(0, 40), (0, 0), (4, 21), (7, 40), (38, 40)] {
-                let first_unread = frames.iter().find(|frame| frame.next_offset().0 > from && frame.seq.0 > seq);
+                let first_unread =
+                    frames.iter().find(|frame| frame.next_offset().0 > from && frame.seq.0 > seq);
                 let expected = first_unread.map_or(to, |frame| frame.base_offset.0.clamp(from, to));
                 let actual = first_after(&index, lane, Offset(from)..Offset(to), Seq(seq)).unwrap();
                 assert_eq!(actual.0, expected, "after {seq} within {from}..{to}");
@@ -298,7 +306,11 @@ mod tests {
     #[test]
     fn holds_unmirrored_events_up_to_the_limit() {
         let ((index, lane_key), holds) = (indexed_lane(), RetentionHolds::default());
-        assert_eq!(holds.hold_for_mirrors(&index, lane_key, ALL_OFFSETS), Ok(Offset(40)), "nobody has said who reads");
+        assert_eq!(
+            holds.hold_for_mirrors(&index, lane_key, ALL_OFFSETS),
+            Ok(Offset(40)),
+            "nobody has said who reads"
+        );
         let read = Arc::new(AtomicU64::new(4));
         let shared_mark = read.clone();
         holds.set_policy(Arc::new(move |_| Some(Seq(shared_mark.load(Ordering::Relaxed)))), 1_000);
@@ -328,7 +340,9 @@ mod tests {
         holds.init([(SHARD, Seq(4))]);
         holds.set_policy(Arc::new(|_| None), 1_000);
         let hour = Duration::from_secs(3_600);
-        let start_at = |now, age| holds.hold_for_readers(&index, lane_key, ALL_OFFSETS, (Timestamp(now), age)).unwrap().0;
+        let start_at = |now, age| {
+            holds.hold_for_readers(&index, lane_key, ALL_OFFSETS, (Timestamp(now), age)).unwrap().0
+        };
         holds.begin_pass(NOW, [(SHARD, Seq(23))], false);
         assert_eq!(start_at(NOW.0, hour * 24), 6, "all but what was there when the node started");
         assert_eq!(start_at(NOW.0 + 60_000, hour / 60), 32, "no longer than its retention");
@@ -338,7 +352,11 @@ mod tests {
         assert_eq!(start_at(NOW.0, hour), 40);
         let origin_holds = RetentionHolds::default();
         origin_holds.set_policy(Arc::new(|_| Some(Seq(0))), 1_000);
-        assert_eq!(origin_holds.hold_for_readers(&index, lane_key, ALL_OFFSETS, (NOW, hour)), Ok(Offset(40)), "here it was in time");
+        assert_eq!(
+            origin_holds.hold_for_readers(&index, lane_key, ALL_OFFSETS, (NOW, hour)),
+            Ok(Offset(40)),
+            "here it was in time"
+        );
     }
 
     #[test]
@@ -365,7 +383,11 @@ mod tests {
 
         let mut state = State::default();
         state.record_snapshot(Timestamp(start), [(SHARD, Seq(7))]);
-        assert_eq!(state.applied_at(SHARD, Timestamp(start - hour)), Seq(7), "it was there when the node started");
+        assert_eq!(
+            state.applied_at(SHARD, Timestamp(start - hour)),
+            Seq(7),
+            "it was there when the node started"
+        );
         state.record_snapshot(Timestamp(start + 60_000), [(SHARD, Seq(9))]);
         assert_eq!(state.applied_at(SHARD, Timestamp(start)), Seq(7));
         state.record_snapshot(Timestamp(start - hour), [(SHARD, Seq(11))]);

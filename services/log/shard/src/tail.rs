@@ -71,7 +71,11 @@ impl TailCache {
 
     /// Creates an empty tail for a shard.
     pub fn new_tail(self: &Arc<Self>) -> Arc<Tail> {
-        Arc::new_cyclic(|weak_self| Tail { cache: self.clone(), weak_self: weak_self.clone(), state: RwLock::default() })
+        Arc::new_cyclic(|weak_self| Tail {
+            cache: self.clone(),
+            weak_self: weak_self.clone(),
+            state: RwLock::default(),
+        })
     }
 
     /// Accounts for a tail's newly applied frames, and evicts the oldest frames of any shard that exceed the capacity.
@@ -177,7 +181,8 @@ impl Tail {
         let state = self.state.read();
         let first = state.applied.front()?.header.seq;
         let position = usize::try_from(seq.next().0.checked_sub(first.0)?).ok()?;
-        let event_frames = state.applied.iter().skip(position).filter(|frame| frame.header.kind == FrameKind::Events);
+        let event_frames =
+            state.applied.iter().skip(position).filter(|frame| frame.header.kind == FrameKind::Events);
         Some(event_frames.map(|frame| frame.header.lane()).collect())
     }
 
@@ -228,8 +233,13 @@ impl Tail {
             UnappliedFrame::InMemory(frame) => frame.encoded_len(),
             UnappliedFrame::OnDisk(_, place) => place.len as usize,
         };
-        let frames: Vec<UnappliedFrame> =
-            state.unapplied.iter().skip(position).take_while(|frame| budget.consume(len(frame))).cloned().collect();
+        let frames: Vec<UnappliedFrame> = state
+            .unapplied
+            .iter()
+            .skip(position)
+            .take_while(|frame| budget.consume(len(frame)))
+            .cloned()
+            .collect();
         (!frames.is_empty()).then_some(frames)
     }
 }
@@ -378,7 +388,10 @@ mod tests {
         assert_eq!(seqs(2, 1), Some((vec![4], 6)), "within the bytes, but at least one");
         assert_eq!(seqs(6, 1 << 20), Some((vec![], 6)));
         let other = Lane { partition: Partition(1), ..lane };
-        assert!(tail.lane_frames(other, Offset(0), 1 << 20).is_none(), "its first frame is not held any more");
+        assert!(
+            tail.lane_frames(other, Offset(0), 1 << 20).is_none(),
+            "its first frame is not held any more"
+        );
         assert!(tail.lane_frames(Lane { partition: Partition(9), ..lane }, Offset(0), 1).is_none());
     }
 

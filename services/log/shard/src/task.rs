@@ -7,20 +7,22 @@ use std::time::{Duration, SystemTime};
 
 use meridian_batch::MaybeTraces;
 use meridian_storage::index::{FrameEffects, Index, IndexError};
-use meridian_storage::{DroppedRun, Entry, Frame, FrameHeader, FrameKind, FrameLocation, Submission, WriterHandle};
+use meridian_storage::{
+    DroppedRun, Entry, Frame, FrameHeader, FrameKind, FrameLocation, Submission, WriterHandle,
+};
 use meridian_types::{Clock, Hlc, Lane, LeaderEpoch, NodeId, Seq, ShardId, StreamId};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-use crate::pending_requests::{Responder, PendingRequests};
-use crate::checkpoint_queue::{CheckpointQueue, QueueItem, FrameSource};
+use crate::checkpoint_queue::{CheckpointQueue, FrameSource, QueueItem};
 use crate::handle::{Request, ShardHandle};
 use crate::message::LogPoint;
 use crate::past_producers::past_producer;
+use crate::pending_requests::{PendingRequests, Responder};
 use crate::traced::TracedFrame;
 use crate::{
-    Ack, ReplicationError, Effect, Election, FenceResponse, ShardKind, Input, StoreRows, Message, Peers, Placement, Progress,
-    Reader, Rejection, Replica, RequestId, Tail, Totals, frame_effects, tail,
+    Ack, Effect, Election, FenceResponse, Input, Message, Peers, Placement, Progress, Reader, Rejection,
+    Replica, ReplicationError, RequestId, ShardKind, StoreRows, Tail, Totals, frame_effects, tail,
 };
 
 /// Maximum number of requests handled before their frames are submitted to the volume together.
@@ -156,7 +158,11 @@ impl ShardTask {
 }
 
 impl TaskState {
-    async fn run(mut self, mut inbox: mpsc::Receiver<Request>, mut sync_rx: mpsc::UnboundedReceiver<SyncReport>) {
+    async fn run(
+        mut self,
+        mut inbox: mpsc::Receiver<Request>,
+        mut sync_rx: mpsc::UnboundedReceiver<SyncReport>,
+    ) {
         self.try_self_election();
         self.apply_pending();
         self.submit();
@@ -276,7 +282,8 @@ impl TaskState {
             }
         }
         self.applied_hlc = run.end().hlc;
-        (self.submitted_mark, self.synced_mark) = (self.submitted_mark.max(run.last()), self.synced_mark.max(run.last()));
+        (self.submitted_mark, self.synced_mark) =
+            (self.submitted_mark.max(run.last()), self.synced_mark.max(run.last()));
         self.task.tail.clear_applied();
         self.step(Input::Skipped(run));
         true
@@ -285,7 +292,8 @@ impl TaskState {
     fn try_self_election(&mut self) {
         let replica = &self.task.replica;
         let promised = replica.promised();
-        let self_election = self.task.placement.start_election(self.task.shard, promised, replica.end().end());
+        let self_election =
+            self.task.placement.start_election(self.task.shard, promised, replica.end().end());
         if let Some(election) = self_election {
             let epoch = election.epoch;
             // There is no other replica, so the local promise is the latest epoch.
@@ -308,7 +316,8 @@ impl TaskState {
                 if let Some(partitioning) = &mut publish.partitioning {
                     // Use the current partition count, because partitions may have been added while the batch was in
                     // transit or queued.
-                    partitioning.current_partitions = partitioning.current_partitions.max((self.task.partitions)(publish.stream));
+                    partitioning.current_partitions =
+                        partitioning.current_partitions.max((self.task.partitions)(publish.stream));
                 }
                 self.step(Input::Publish(publish));
             }
@@ -430,7 +439,8 @@ impl TaskState {
                 };
                 let mut last = None;
                 for (point, place) in places {
-                    let position = point.seq.0.checked_sub(first.0).and_then(|position| usize::try_from(position).ok());
+                    let position =
+                        point.seq.0.checked_sub(first.0).and_then(|position| usize::try_from(position).ok());
                     // A frame that was truncated during the write is gone, or has been replaced by another.
                     if let Some(frame) = position.and_then(|position| self.task.unapplied.get_mut(position))
                         && frame.effects.header.chain == point.chain
@@ -697,7 +707,8 @@ impl TaskState {
         let notify_on_append = flushed || self.is_feeding;
         let notify_pending = &mut self.notify_pending;
         self.progress.send_if_modified(|current| {
-            let only_appended = Progress { appended: latest.appended, chain: latest.chain, ..current.clone() } == latest;
+            let only_appended =
+                Progress { appended: latest.appended, chain: latest.chain, ..current.clone() } == latest;
             let changed = *current != latest;
             *current = latest;
             *notify_pending |= changed;

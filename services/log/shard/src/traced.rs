@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use meridian_batch::{Step, CompletedStep, Traces};
+use meridian_batch::{CompletedStep, Step, Traces};
 use meridian_storage::{Frame, FrameKind};
 
 use crate::ShardKind;

@@ -99,7 +99,8 @@ impl DroppedRun {
     /// Fails if the frame is not a checkpoint, or this version cannot decode it.
     pub fn from_checkpoint(checkpoint: &Frame) -> Result<Self, &'static str> {
         let header = checkpoint.header;
-        let decoded = if header.kind == FrameKind::Checkpoint { decode_payload(&checkpoint.payload) } else { None };
+        let decoded =
+            if header.kind == FrameKind::Checkpoint { decode_payload(&checkpoint.payload) } else { None };
         let (lanes, producers) = decoded.ok_or("the checkpoint cannot be decoded")?;
         if header.last_seq() < header.seq {
             return Err("the checkpoint ends before it starts");
@@ -249,8 +250,7 @@ impl DroppedRun {
     /// Returns the seq that a producer's last batch must reach for the producer to be included. `None` if all producers
     /// fit.
     fn min_included_seq(&self) -> Option<Seq> {
-        let excess =
-            self.producers.len().checked_sub(CHECKPOINT_PRODUCERS_MAX).filter(|count| *count > 0)?;
+        let excess = self.producers.len().checked_sub(CHECKPOINT_PRODUCERS_MAX).filter(|count| *count > 0)?;
         let mut last: Vec<Option<Seq>> = self.producers.values().map(ProducerState::last_seq).collect();
         *last.select_nth_unstable(excess).1
     }
@@ -374,8 +374,10 @@ mod tests {
         );
         assert!(fourth.follows(frame.header.chain));
         let decoded = DroppedRun::from_checkpoint(&frame).unwrap();
-        let lanes: Vec<_> =
-            decoded.lanes().map(|(stream, _, lane)| (stream.0, lane.end.0, lane.events, lane.bytes)).collect();
+        let lanes: Vec<_> = decoded
+            .lanes()
+            .map(|(stream, _, lane)| (stream.0, lane.end.0, lane.events, lane.bytes))
+            .collect();
         assert_eq!(lanes, [(7, 7, 7, 20), (8, 1, 1, 10)]);
         assert_eq!(decoded.lanes().next().unwrap().2.last_timestamp, Timestamp(9));
         let rest = decoded.for_replica(Seq(2), |stream, _| (stream.0 == 7).then_some(Offset(3)));
@@ -397,7 +399,11 @@ mod tests {
         let mut run = DroppedRun::new(&header(first), Timestamp(1));
         (first + 1..=last).for_each(|seq| run.add(&header(seq), Timestamp(1)));
         for seq in first..=last {
-            run.record_batch((StreamId(7), Partition(0), ProducerId(seq as i64)), ProducerEpoch(0), batch(seq));
+            run.record_batch(
+                (StreamId(7), Partition(0), ProducerId(seq as i64)),
+                ProducerEpoch(0),
+                batch(seq),
+            );
         }
         run
     }

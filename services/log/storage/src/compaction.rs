@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
 use meridian_types::{Lane, Offset, ProducerId, Seq, ShardId};
 
-use crate::index::{Index, IndexError, CompactionResult};
+use crate::index::{CompactionResult, Index, IndexError};
 use crate::record::{Entry, RECORD_BYTES};
 use crate::volume::{ReadError, ScannedEntry, ScannedFile, ScannedRound, VolumeReader};
 use crate::{DroppedRun, FrameHeader, FrameKind, FrameLocation, invariants};
@@ -76,7 +76,8 @@ impl Compaction {
         index: &Index,
         volume: &VolumeReader,
     ) -> Result<Option<Self>, CompactionError> {
-        let mut frames_by_shard: BTreeMap<ShardId, BTreeMap<Seq, (FrameHeader, FrameLocation)>> = BTreeMap::new();
+        let mut frames_by_shard: BTreeMap<ShardId, BTreeMap<Seq, (FrameHeader, FrameLocation)>> =
+            BTreeMap::new();
         let mut locations = LocationCache { index, prefetched: HashMap::new() };
         // The scan misses rounds with a damaged header, and those may hold live frames.
         let Ok(file) = &scanned.header else { return Ok(None) };
@@ -119,7 +120,9 @@ impl Compaction {
                     // A damaged frame is retained until it is repaired.
                     FrameKind::CursorCommit => {
                         let frame = volume.read_expecting(location, shard, header.seq);
-                        invariants::must_retain_frame(frame.map_or(Ok(true), |frame| index.has_live_rows(&frame))?)
+                        invariants::must_retain_frame(
+                            frame.map_or(Ok(true), |frame| index.has_live_rows(&frame))?,
+                        )
                     }
                     _ => false,
                 };
@@ -152,8 +155,9 @@ impl Compaction {
     pub fn live_bytes(&self) -> u64 {
         let live = self.shards.iter().flat_map(|(_, compaction)| &compaction.live);
         let dropped = self.shards.iter().flat_map(|(_, compaction)| &compaction.dropped);
-        let frames =
-            live.map(|(_, location)| u64::from(location.len)).chain(dropped.map(|run| run.frame_len() as u64));
+        let frames = live
+            .map(|(_, location)| u64::from(location.len))
+            .chain(dropped.map(|run| run.frame_len() as u64));
         frames.map(|bytes| RECORD_BYTES as u64 + bytes).sum()
     }
 
@@ -161,7 +165,11 @@ impl Compaction {
     ///
     /// # Errors
     /// See [`CompactionError`].
-    pub fn next_step(&mut self, volume: &VolumeReader, max_bytes: usize) -> Result<Option<CompactionStep>, CompactionError> {
+    pub fn next_step(
+        &mut self,
+        volume: &VolumeReader,
+        max_bytes: usize,
+    ) -> Result<Option<CompactionStep>, CompactionError> {
         while let Some((shard, compaction)) = self.shards.front_mut() {
             let shard = *shard;
             let (entries, live, dropped) = Default::default();
@@ -232,14 +240,17 @@ impl ShardCompaction {
             if index.durable_mark(shard).is_none_or(|mark| mark.seq < last) {
                 return Ok(None);
             }
-            let worth_merging = location.len as usize <= SMALL_CHECKPOINT_BYTES.max(MAX_MERGE_RATIO * merged_with.frame_len());
+            let worth_merging = location.len as usize
+                <= SMALL_CHECKPOINT_BYTES.max(MAX_MERGE_RATIO * merged_with.frame_len());
             // Checkpoints in this file are already among the dropped ranges.
             if location.file == file || !worth_merging {
                 return Ok(None);
             }
             // Leave a damaged checkpoint as it is.
             let Ok(frame) = volume.read_expecting(location, shard, first) else { return Ok(None) };
-            DroppedRun::from_checkpoint(&frame).map(Some).map_err(|reason| CompactionError::Checkpoint(shard, first, reason))
+            DroppedRun::from_checkpoint(&frame)
+                .map(Some)
+                .map_err(|reason| CompactionError::Checkpoint(shard, first, reason))
         };
         for run in std::mem::take(&mut self.dropped) {
             // A checkpoint from another file may have closed the gap to the previous range.
@@ -268,11 +279,19 @@ impl CompactionStep {
         let mut locations = locations.iter().copied().flatten();
         let live = self.live.into_iter().zip(locations.by_ref());
         let moved = live.map(|((header, from), to)| (header, from, to)).collect();
-        CompactionResult { file: self.file, moved, dropped: self.dropped.into_iter().zip(locations).collect() }
+        CompactionResult {
+            file: self.file,
+            moved,
+            dropped: self.dropped.into_iter().zip(locations).collect(),
+        }
     }
 }
 
-fn dropped_range(header: &FrameHeader, location: FrameLocation, volume: &VolumeReader) -> Result<DroppedRun, CompactionError> {
+fn dropped_range(
+    header: &FrameHeader,
+    location: FrameLocation,
+    volume: &VolumeReader,
+) -> Result<DroppedRun, CompactionError> {
     if header.kind != FrameKind::Checkpoint {
         // Use the HLC: the producer's timestamp is in the payload, which is no longer needed.
         return Ok(DroppedRun::new(header, header.hlc.time()));

@@ -75,7 +75,9 @@ pub enum IdentityError {
     #[error("the data directory is not empty (it contains {0}): use an empty directory for a new node")]
     NotEmpty(String),
     /// The directory belongs to another node.
-    #[error("the data directory belongs to node {found}, not to node {expected}: check node.data and node.id")]
+    #[error(
+        "the data directory belongs to node {found}, not to node {expected}: check node.data and node.id"
+    )]
     OtherNode {
         /// The configured node.
         expected: NodeId,
@@ -223,7 +225,9 @@ impl DiskIdentity {
                 Err(IdentityError::Missing(BOOT_FILE))
             }
             None => Ok(Boot(0)),
-            Some(bytes) => Ok(Boot(u64::from_le_bytes(bytes_at(first_valid_block(&bytes, BOOT_MAGIC, BOOT_FILE)?, 16)))),
+            Some(bytes) => {
+                Ok(Boot(u64::from_le_bytes(bytes_at(first_valid_block(&bytes, BOOT_MAGIC, BOOT_FILE)?, 16))))
+            }
         }
     }
 
@@ -275,8 +279,9 @@ fn recovery_advice(name: &str) -> &'static str {
 /// that format never succeeded.
 fn find_node_file(disk: &dyn Disk) -> Result<Option<String>, IdentityError> {
     let names = disk.list().map_err(io_error("list", "the directory"))?;
-    let is_node_file =
-        |name: &String| NODE_FILE_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) && !name.ends_with(".part");
+    let is_node_file = |name: &String| {
+        NODE_FILE_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) && !name.ends_with(".part")
+    };
     Ok(names.into_iter().find(is_node_file))
 }
 
@@ -307,7 +312,9 @@ fn first_valid_block<'a>(
 /// Returns the block if its CRC matches, or `None` if it is corrupt.
 fn verify_block<'a>(block: &'a [u8], magic: &[u8; 8]) -> Result<Option<&'a [u8; BLOCK]>, IdentityError> {
     let Some(block) = block.first_chunk::<BLOCK>() else { return Ok(None) };
-    if block[..8] != *magic || crc32c::crc32c(&block[..CRC_OFFSET]) != u32::from_le_bytes(bytes_at(block, CRC_OFFSET)) {
+    if block[..8] != *magic
+        || crc32c::crc32c(&block[..CRC_OFFSET]) != u32::from_le_bytes(bytes_at(block, CRC_OFFSET))
+    {
         return Ok(None);
     }
     match u32::from_le_bytes(bytes_at(block, 8)) {
@@ -335,7 +342,12 @@ fn read_file(disk: &dyn Disk, name: &'static str) -> Result<Option<Vec<u8>>, Ide
 }
 
 /// Replaces a file atomically: writes a temporary file, syncs it, renames it and syncs the directory.
-fn replace_file(disk: &dyn Disk, name: &'static str, temp_name: &str, bytes: &[u8]) -> Result<(), IdentityError> {
+fn replace_file(
+    disk: &dyn Disk,
+    name: &'static str,
+    temp_name: &str,
+    bytes: &[u8],
+) -> Result<(), IdentityError> {
     let file = disk.create(temp_name).map_err(io_error("create", name))?;
     file.write_at(bytes, 0).map_err(io_error("write", name))?;
     file.sync_data().map_err(io_error("sync", name))?;
@@ -376,13 +388,18 @@ mod tests {
     /// A directory with any other file of a node is neither treated as new nor formatted.
     #[test]
     fn directory_with_missing_identity_is_not_empty() {
-        for leftover in ["volume.made", "volume.boot", "volume-0000000000000007.rounds", "stock-1", "reserve-0"] {
+        for leftover in
+            ["volume.made", "volume.boot", "volume-0000000000000007.rounds", "stock-1", "reserve-0"]
+        {
             let disk = SimDisk::new(1);
             disk.create(leftover).unwrap();
             let error = DiskIdentity::read(&disk).unwrap_err();
             assert!(matches!(error, IdentityError::Missing(META_FILE)), "{leftover}: {error}");
             let error = DiskIdentity::format(&disk, CLUSTER, NodeId(1)).unwrap_err();
-            assert!(matches!(&error, IdentityError::NotEmpty(name) if name == leftover), "{leftover}: {error}");
+            assert!(
+                matches!(&error, IdentityError::NotEmpty(name) if name == leftover),
+                "{leftover}: {error}"
+            );
         }
         let disk = SimDisk::new(1);
         disk.create("volume.meta.part").unwrap();

@@ -7,41 +7,41 @@
 
 mod aligned;
 pub mod checkpoint;
+pub mod compaction;
 pub mod disk;
 pub mod frame;
 pub mod identity;
 pub mod index;
 pub mod inspect;
-mod state_row;
+mod invariants;
 mod location;
 mod priority;
 mod producer_state;
 pub mod record;
 pub mod round;
-mod invariants;
 mod seq_ranges;
-pub mod compaction;
+mod state_row;
 pub mod volume;
 mod writer;
 
 pub use aligned::BLOCK;
-pub use checkpoint::{DroppedRun, DroppedLane};
+pub use checkpoint::{DroppedLane, DroppedRun};
 pub use disk::{Disk, DiskFile, PowerLoss, ReadOnlyDisk, RealDisk, SimDisk};
 pub use frame::{
     Chain, FRAME_HEADER_BYTES, FRAME_PAYLOAD_BYTES_MAX, Frame, FrameError, FrameHeader, FrameKind,
 };
 pub use identity::{DISK_FORMAT, DiskIdentity, IdentityError, Secret};
 pub use index::{
-    AppliedMark, FrameEffects, Index, IndexError, LaneState, IndexedFrame, ProducerBatch, ProducerState,
+    AppliedMark, FrameEffects, Index, IndexError, IndexedFrame, LaneState, ProducerBatch, ProducerState,
 };
-pub use state_row::{MAX_STATE_KEY_BYTES, MAX_STATE_ROWS, StateRow};
 pub use location::FrameLocation;
 pub use priority::lower_priority;
 pub use record::{Entry, Promise};
 pub use seq_ranges::SeqRanges;
+pub use state_row::{MAX_STATE_KEY_BYTES, MAX_STATE_ROWS, StateRow};
 pub use volume::{
-    Damage, DamageKind, Extent, ReadError, Recovered, RecoveredShard, ReplayPoint, PendingReplayPoints, RoundTiming,
-    ScannedEntry, ScannedFile, ScannedRound, SpanReader, TornTail, Volume, VolumeConfig, VolumeError,
-    VolumeReader, WriteError,
+    Damage, DamageKind, Extent, PendingReplayPoints, ReadError, Recovered, RecoveredShard, ReplayPoint,
+    RoundTiming, ScannedEntry, ScannedFile, ScannedRound, SpanReader, TornTail, Volume, VolumeConfig,
+    VolumeError, VolumeReader, WriteError,
 };
 pub use writer::{Flushed, Submission, VolumeWriter, WriterConfig, WriterHandle};

@@ -129,10 +129,7 @@ pub enum Record {
         from: Seq,
     },
     /// The frame of this shard and seq follows. See [`Entry::Moved`].
-    Moved {
-        shard: ShardId,
-        seq: Seq,
-    },
+    Moved { shard: ShardId, seq: Seq },
     /// See [`Entry::Doubt`].
     Doubt {
         shard: ShardId,
@@ -158,16 +155,15 @@ pub enum RecordError {
     Crc,
     /// Written by a newer version of Meridian.
     #[error("record kind {kind:#x}, version {version}, is not supported by this release: upgrade the node")]
-    Unknown {
-        kind: u8,
-        version: u8,
-    },
+    Unknown { kind: u8, version: u8 },
 }
 
 impl Record {
     pub fn encode(&self) -> [u8; RECORD_BYTES] {
         let (kind, shard, first_field, second_field) = match *self {
-            Self::Promise(promise) => (RECORD_PROMISE, promise.shard, u64::from(promise.epoch.0), promise.boot.0),
+            Self::Promise(promise) => {
+                (RECORD_PROMISE, promise.shard, u64::from(promise.epoch.0), promise.boot.0)
+            }
             Self::Truncation { shard, from } => (RECORD_TRUNCATION, shard, from.0, 0),
             Self::Moved { shard, seq } => (RECORD_MOVED, shard, seq.0, 0),
             Self::Doubt { shard, from } => (RECORD_DOUBT, shard, from.map_or(0, |from| from.0), 0),
@@ -200,8 +196,10 @@ impl Record {
             origin: Origin::from_u32(u32::from_le_bytes([raw[4], raw[5], raw[6], raw[7]])),
             no: ShardNo(u16::from_le_bytes([raw[2], raw[3]])),
         };
-        let first_field = u64::from_le_bytes([raw[8], raw[9], raw[10], raw[11], raw[12], raw[13], raw[14], raw[15]]);
-        let second_field = u64::from_le_bytes([raw[16], raw[17], raw[18], raw[19], raw[20], raw[21], raw[22], raw[23]]);
+        let first_field =
+            u64::from_le_bytes([raw[8], raw[9], raw[10], raw[11], raw[12], raw[13], raw[14], raw[15]]);
+        let second_field =
+            u64::from_le_bytes([raw[16], raw[17], raw[18], raw[19], raw[20], raw[21], raw[22], raw[23]]);
         let unknown = RecordError::Unknown { kind: raw[0], version: raw[1] };
         if raw[1] != RECORD_VERSION || raw[24..28] != [0; 4] {
             return Err(unknown);

@@ -128,7 +128,9 @@ impl RoundHeader {
             entries: u32_at(raw, 36),
             body_crc: u32_at(raw, 40),
         };
-        if CrcSeed::new(secret, header.generation).crc(&raw[..CRC_OFFSET]) != u32_at(raw, CRC_OFFSET) || header.offset != offset {
+        if CrcSeed::new(secret, header.generation).crc(&raw[..CRC_OFFSET]) != u32_at(raw, CRC_OFFSET)
+            || header.offset != offset
+        {
             return Err(RoundError::NotARound);
         }
         match u16::from_le_bytes([raw[4], raw[5]]) {
@@ -206,7 +208,8 @@ impl RoundBuilder {
             offset = self.buf.len() as u64;
             self.buf.extend(&frame.header.encode());
             if !frame.payload.is_empty() {
-                self.has_sector_without_payload |= self.payload_end.next_multiple_of(SECTOR_BYTES) + SECTOR_BYTES <= self.buf.len();
+                self.has_sector_without_payload |=
+                    self.payload_end.next_multiple_of(SECTOR_BYTES) + SECTOR_BYTES <= self.buf.len();
                 self.buf.extend(&frame.payload);
                 self.payload_end = self.buf.len();
             }
@@ -219,7 +222,8 @@ impl RoundBuilder {
     /// Whether a torn write over old entries could pass the round's CRC. Records and frame headers end with their own CRC, so each adds the same
     /// to the round's as any other of its length. The round's CRC therefore cannot tell a sector without payload from an older one.
     pub fn needs_zeroed_space(&self) -> bool {
-        self.has_sector_without_payload || self.payload_end.next_multiple_of(SECTOR_BYTES) < ROUND_HEADER_BYTES + self.body_len
+        self.has_sector_without_payload
+            || self.payload_end.next_multiple_of(SECTOR_BYTES) < ROUND_HEADER_BYTES + self.body_len
     }
 
     /// The length of the entries so far.

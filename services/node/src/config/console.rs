@@ -30,7 +30,10 @@ impl ConsoleSection {
     pub(super) fn find_invalid(&self) -> Option<(&'static str, String)> {
         let Self { environment, colour, hosts } = self;
         if environment.chars().count() > MAX_ENVIRONMENT_CHARS || environment.chars().any(char::is_control) {
-            return Some(("environment", format!("must be a single line of at most {MAX_ENVIRONMENT_CHARS} characters")));
+            return Some((
+                "environment",
+                format!("must be a single line of at most {MAX_ENVIRONMENT_CHARS} characters"),
+            ));
         }
         let digits = colour.strip_prefix('#').filter(|digits| digits.len() == 6);
         if !digits.is_some_and(|digits| digits.bytes().all(|byte| byte.is_ascii_hexdigit())) {

@@ -8,16 +8,10 @@ use std::path::PathBuf;
 pub enum ConfigError {
     /// The file cannot be read.
     #[error("{}: cannot read the configuration: {source}; pass the node's configuration file with --config", file.display())]
-    Read {
-        file: PathBuf,
-        source: io::Error,
-    },
+    Read { file: PathBuf, source: io::Error },
     /// The file has invalid TOML, an unknown or missing key, or a value of the wrong type.
     #[error("{}: {source}", file.display())]
-    Parse {
-        file: PathBuf,
-        source: Box<toml::de::Error>,
-    },
+    Parse { file: PathBuf, source: Box<toml::de::Error> },
     /// A value is out of range or conflicts with another setting.
     #[error("{}: {key}: {reason}", file.display())]
     Invalid {

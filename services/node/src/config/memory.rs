@@ -1,9 +1,9 @@
 //! Computes the upper bound on a node's memory use from its configured limits.
 
 use meridian_admin::read_server::PEER_READ_BUDGET_BYTES;
-use meridian_gateway::gateway::shared_readers::RESPONSE_CACHE_BYTES;
 use meridian_gateway::gateway::budgets::{CURSOR_BYTES, DECODED_BYTES, UNPACKED_BYTES, USAGE_BYTES};
 use meridian_gateway::gateway::quota_table::THROTTLED_BATCH_BYTES;
+use meridian_gateway::gateway::shared_readers::RESPONSE_CACHE_BYTES;
 use meridian_groups::runtime::memory::MAX_GROUP_OVERSHOOT_BYTES;
 use meridian_reads::reads::DIGEST_BYTES;
 use meridian_transport::connections::MAX_REJECTED_CONNECTIONS;
@@ -116,7 +116,8 @@ impl NodeConfig {
             (limits.requests as u64).saturating_mul(REQUEST_BYTES),
             (limits.subscribers as u64).saturating_mul(SUBSCRIPTION_BYTES),
             links.saturating_mul(limits.link_credit_bytes.0.saturating_mul(3).saturating_add(LINK_BYTES)),
-            extra_connections.saturating_mul(limits.link_credit_bytes.0.saturating_add(EXTRA_CONNECTION_BYTES)),
+            extra_connections
+                .saturating_mul(limits.link_credit_bytes.0.saturating_add(EXTRA_CONNECTION_BYTES)),
             LINK_READ_BYTES,
             (remote_nodes as u64).saturating_mul(REMOTE_FEED_BYTES),
             self.storage.max_round_bytes.0.saturating_mul(2),
@@ -150,11 +151,17 @@ mod tests {
         assert_eq!(increase(&|c| c.limits.tail_bytes.0 += 10), 10);
         assert_eq!(increase(&|c| c.limits.index_memory_bytes.0 += 10), 10);
         assert_eq!(increase(&|c| c.limits.connections += 1), CONNECTION_BYTES + (1 << 20));
-        assert_eq!(increase(&|c| c.limits.connection_window_bytes.0 += 1), 1024 + MAX_REJECTED_CONNECTIONS as u64);
+        assert_eq!(
+            increase(&|c| c.limits.connection_window_bytes.0 += 1),
+            1024 + MAX_REJECTED_CONNECTIONS as u64
+        );
         let connections = (config.limits.connections + MAX_REJECTED_CONNECTIONS) as u64;
         assert_eq!(increase(&|c| c.tls.client_cert = Some("x".into())), connections * TLS_CONNECTION_BYTES);
         let kafka = Some(std::net::SocketAddr::from(([127, 0, 0, 1], 9092)));
-        assert_eq!(increase(&|c| c.listen.kafka = kafka), config.limits.publish_bytes_in_flight.0 + KAFKA_GROUP_BYTES);
+        assert_eq!(
+            increase(&|c| c.listen.kafka = kafka),
+            config.limits.publish_bytes_in_flight.0 + KAFKA_GROUP_BYTES
+        );
         assert_eq!(increase(&|c| c.limits.requests += 1), REQUEST_BYTES);
         assert_eq!(increase(&|c| c.telemetry.traces = true), TRACING_BYTES);
         assert_eq!(increase(&|c| c.limits.subscribers += 1), SUBSCRIPTION_BYTES);

@@ -2,16 +2,16 @@
 //!
 //! Unknown keys and settings that would have no effect are rejected. Errors name the file, the key and the fix.
 
-mod validate;
 mod console;
+mod effective;
 mod error;
 mod host_port;
-mod effective;
 mod log_level;
 mod memory;
 mod telemetry;
 mod tls;
 mod units;
+mod validate;
 mod wan_table;
 
 use std::net::SocketAddr;
@@ -23,14 +23,14 @@ use meridian_types::{ClusterUuid, NodeId, RegionId, RegionName};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-pub use validate::MAX_FOUNDERS;
 pub use console::ConsoleSection;
 pub use error::ConfigError;
 pub use host_port::{HostPort, HostPortError};
 pub use log_level::{check_level, known_targets, unknown_targets};
-pub use telemetry::{OtlpProtocol, Secret, MAX_TRACE_QUEUE_BYTES, TelemetrySection};
+pub use telemetry::{MAX_TRACE_QUEUE_BYTES, OtlpProtocol, Secret, TelemetrySection};
 pub use tls::{ClientMode, PeerMode, TlsSection};
 pub use units::{ByteSize, Span, UnitError};
+pub use validate::MAX_FOUNDERS;
 pub use wan_table::{WanError, WanTable};
 
 /// A node's configuration, as in its `node.toml`.
@@ -546,7 +546,8 @@ impl NodeConfig {
         let (peer, client) = self.advertised_addresses();
         let listeners = [("peer", peer, &mut self.listen.peer), ("client", client, &mut self.listen.client)];
         for (key, address, listener) in listeners {
-            let is_local = meridian_wire::endpoint_host(&address).is_ok_and(|host| validate::host_is_loopback(&host));
+            let is_local =
+                meridian_wire::endpoint_host(&address).is_ok_and(|host| validate::host_is_loopback(&host));
             let port: Option<u16> =
                 address.trim_end_matches('/').rsplit_once(':').and_then(|(_, port)| port.parse().ok());
             if let Some(port) = port.filter(|_| is_local && !is_set(key)) {
@@ -616,12 +617,15 @@ impl NodeConfig {
             return Some(advertised.clone());
         }
         // Avoid `localhost`, for which some clients try ::1 first.
-        let host = meridian_wire::endpoint_host(&self.advertised_addresses().1).ok().filter(|host| host != "localhost");
+        let host = meridian_wire::endpoint_host(&self.advertised_addresses().1)
+            .ok()
+            .filter(|host| host != "localhost");
         let (kafka_ip, client_ip) = (listener.ip(), self.listen.client.ip());
         let is_wildcard = kafka_ip.is_unspecified();
         // The client host name resolves to the client listener's IP address, but the Kafka listener may be on another
         // network.
-        let shares_client_host = is_wildcard || kafka_ip == client_ip || client_ip.is_unspecified() && !kafka_ip.is_loopback();
+        let shares_client_host =
+            is_wildcard || kafka_ip == client_ip || client_ip.is_unspecified() && !kafka_ip.is_loopback();
         let host = host.filter(|_| shares_client_host);
         let local = || if is_wildcard { "127.0.0.1".to_owned() } else { kafka_ip.to_string() };
         Some(HostPort { host: host.unwrap_or_else(local), port: listener.port() })

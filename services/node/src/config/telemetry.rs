@@ -111,8 +111,9 @@ impl TelemetrySection {
                 "must not contain credentials or a query string; put secrets in telemetry.headers".to_owned()
             );
         }
-        let invalid =
-            |problem: &str| format!("{url:?} {problem}; expected http://host:port, or https://host:port for TLS");
+        let invalid = |problem: &str| {
+            format!("{url:?} {problem}; expected http://host:port, or https://host:port for TLS")
+        };
         let uri: Uri = url.parse().map_err(|_| invalid("is not a valid URL"))?;
         if !matches!(uri.scheme_str(), Some("http" | "https")) {
             return Err(invalid("does not start with http:// or https://"));
@@ -135,7 +136,8 @@ impl TelemetrySection {
         };
         // A trace-specific variable takes precedence over the generic one.
         let otlp_var = |suffix: &str| {
-            let names = [format!("OTEL_EXPORTER_OTLP_TRACES_{suffix}"), format!("OTEL_EXPORTER_OTLP_{suffix}")];
+            let names =
+                [format!("OTEL_EXPORTER_OTLP_TRACES_{suffix}"), format!("OTEL_EXPORTER_OTLP_{suffix}")];
             names.into_iter().find_map(|name| non_empty_var(&name).map(|value| (name, value)))
         };
         match non_empty_var("OTEL_TRACES_EXPORTER").as_deref() {
@@ -187,7 +189,10 @@ impl TelemetrySection {
 mod tests {
     use super::*;
 
-    fn with_env_overrides(section: TelemetrySection, variables: &[(&str, &str)]) -> (TelemetrySection, Vec<String>) {
+    fn with_env_overrides(
+        section: TelemetrySection,
+        variables: &[(&str, &str)],
+    ) -> (TelemetrySection, Vec<String>) {
         let variables: BTreeMap<&str, &str> = variables.iter().copied().collect();
         section.with_env_overrides(|name| variables.get(name).map(|value| (*value).to_owned()))
     }
@@ -200,7 +205,8 @@ mod tests {
     fn tracing_is_off_by_default() {
         let (off, on) =
             (TelemetrySection::default(), TelemetrySection { traces: true, ..Default::default() });
-        let is_on = |section: &TelemetrySection, variables| with_env_overrides(section.clone(), variables).0.traces;
+        let is_on =
+            |section: &TelemetrySection, variables| with_env_overrides(section.clone(), variables).0.traces;
         assert!(!is_on(&off, &[]) && is_on(&on, &[]));
         assert!(!is_on(&off, &[("OTEL_EXPORTER_OTLP_ENDPOINT", "http://c:1")]), "it may be meant for others");
         assert!(is_on(&off, &[("OTEL_TRACES_EXPORTER", "otlp")]));
@@ -215,9 +221,15 @@ mod tests {
         let http = ("OTEL_EXPORTER_OTLP_PROTOCOL", "http/protobuf");
         assert_eq!(collector_url(&file), "http://file:1/");
         assert_eq!(collector_url(&with_env_overrides(file.clone(), &[http]).0), "http://file:1/v1/traces");
-        assert_eq!(collector_url(&with_env_overrides(file.clone(), &[http, generic]).0), "http://all:4318/otlp/v1/traces");
+        assert_eq!(
+            collector_url(&with_env_overrides(file.clone(), &[http, generic]).0),
+            "http://all:4318/otlp/v1/traces"
+        );
         let traces = ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "https://traces/x");
-        assert_eq!(collector_url(&with_env_overrides(file.clone(), &[http, generic, traces]).0), "https://traces/x");
+        assert_eq!(
+            collector_url(&with_env_overrides(file.clone(), &[http, generic, traces]).0),
+            "https://traces/x"
+        );
         let (changed, warnings) = with_env_overrides(
             file,
             &[("OTEL_EXPORTER_OTLP_TIMEOUT", "250"), ("OTEL_EXPORTER_OTLP_CERTIFICATE", "ca.crt")],

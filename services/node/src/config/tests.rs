@@ -106,9 +106,12 @@ fn reports_unknown_key_with_line() {
 fn reports_missing_keys_and_wrong_types() {
     assert!(error_after_replace("[node]\nid = 2", "[node]").contains("missing field `id`"));
     assert!(
-        error_after_replace("uuid = \"6f1f7f64-6a39-4c0b-9d2b-53a8a9f3a001\"", "uuid = \"x\"").contains("uuid = \"x\"")
+        error_after_replace("uuid = \"6f1f7f64-6a39-4c0b-9d2b-53a8a9f3a001\"", "uuid = \"x\"")
+            .contains("uuid = \"x\"")
     );
-    assert!(error_after_replace("client = \"127.0.0.1:7402\"", "client = \"7402\"").contains("client = \"7402\""));
+    assert!(
+        error_after_replace("client = \"127.0.0.1:7402\"", "client = \"7402\"").contains("client = \"7402\"")
+    );
     let message = error_with("[limits]\nlink_credit_bytes = \"32 megabytes\"");
     assert!(message.contains("is not a size") && message.contains("link_credit_bytes"), "{message}");
     let message = error_with("[storage]\nwhen_full = \"drop\"");
@@ -119,7 +122,8 @@ fn reports_missing_keys_and_wrong_types() {
 #[test]
 fn parses_and_validates_console_section() {
     let config =
-        parse(&format!("{VALID_CONFIG}\n[console]\nenvironment = \"production\"\ncolour = \"#b3261E\"")).unwrap();
+        parse(&format!("{VALID_CONFIG}\n[console]\nenvironment = \"production\"\ncolour = \"#b3261E\""))
+            .unwrap();
     assert_eq!(config.console.environment, "production");
     assert_eq!(parse(&config.to_toml().unwrap()).unwrap(), config);
     for (line, key) in [
@@ -140,12 +144,21 @@ const CLIENT_TLS: &str = "client_cert = \"s.crt\"\nclient_key = \"s.key\"";
 fn listener_with_certificate_requires_tls_by_default() {
     let tls = |text: &str| parse(&format!("{VALID_CONFIG}\n[tls]\n{text}")).unwrap().tls;
     let section = tls(&format!("{PEER_TLS}\n{CLIENT_TLS}"));
-    assert_eq!((section.effective_peer_mode(), section.effective_client_mode()), (Some(PeerMode::Require), Some(ClientMode::Require)));
+    assert_eq!(
+        (section.effective_peer_mode(), section.effective_client_mode()),
+        (Some(PeerMode::Require), Some(ClientMode::Require))
+    );
     assert!(section.requires_tls("peer") && section.requires_tls("client") && !section.requires_tls("admin"));
     let section = tls(&format!("{PEER_TLS}\npeer_mode = \"prefer\"\n{CLIENT_TLS}\nclient_mode = \"allow\""));
-    assert_eq!((section.effective_peer_mode(), section.effective_client_mode()), (Some(PeerMode::Prefer), Some(ClientMode::Allow)));
+    assert_eq!(
+        (section.effective_peer_mode(), section.effective_client_mode()),
+        (Some(PeerMode::Prefer), Some(ClientMode::Allow))
+    );
     assert!(!section.requires_tls("peer") && !section.requires_tls("client"));
-    assert_eq!((TlsSection::default().effective_peer_mode(), TlsSection::default().effective_client_mode()), (None, None));
+    assert_eq!(
+        (TlsSection::default().effective_peer_mode(), TlsSection::default().effective_client_mode()),
+        (None, None)
+    );
     let config = parse(&format!("{VALID_CONFIG}\n[tls]\n{PEER_TLS}\nconnection_age = \"90s\"")).unwrap();
     assert_eq!(parse(&config.to_toml().unwrap()).unwrap(), config);
     assert_eq!(config.resolve_path(Path::new("n.crt")), Path::new("world/eu-1/n.crt"));
@@ -168,7 +181,8 @@ fn rejects_incomplete_tls_settings() {
         assert!(message.contains(&format!("tls.{key}: ")) && message.contains(expected), "{message}");
     }
     assert!(
-        error_with(&format!("[tls]\n{CLIENT_TLS}\nclient_mode = \"prefer\"")).contains("`allow` or `require`")
+        error_with(&format!("[tls]\n{CLIENT_TLS}\nclient_mode = \"prefer\""))
+            .contains("`allow` or `require`")
     );
 }
 
@@ -320,8 +334,12 @@ fn parses_placement_section_with_defaults() {
                 grace = \"5m\"\nreplication = 3";
     assert_eq!(parse(&format!("{VALID_CONFIG}\n[placement]\n{text}")).unwrap(), default);
     assert!(!default.to_toml().unwrap().contains("[placement]"), "defaults are left out");
-    let five_replicas = parse(&format!("{VALID_CONFIG}\n[placement]\nreplication = 5\ngrace = \"1h\"")).unwrap();
-    assert_eq!((five_replicas.placement.replication, five_replicas.placement.grace), (5, Span::millis(3_600_000)));
+    let five_replicas =
+        parse(&format!("{VALID_CONFIG}\n[placement]\nreplication = 5\ngrace = \"1h\"")).unwrap();
+    assert_eq!(
+        (five_replicas.placement.replication, five_replicas.placement.grace),
+        (5, Span::millis(3_600_000))
+    );
     assert_eq!(parse(&five_replicas.to_toml().unwrap()).unwrap(), five_replicas);
 }
 
@@ -331,8 +349,8 @@ fn rejects_duplicate_and_insecure_listeners() {
     assert!(message.contains("listen.admin: 127.0.0.1:7402 is already used by listen.client"), "{message}");
     let message = error_after_replace("admin = \"127.0.0.1:7602\"", "admin = \"0.0.0.0:7602\"");
     assert!(message.contains("listen.admin") && message.contains("insecure_non_loopback"), "{message}");
-    let accepted =
-        VALID_CONFIG.replace("admin = \"127.0.0.1:7602\"", "admin = \"0.0.0.0:7602\"\ninsecure_non_loopback = true");
+    let accepted = VALID_CONFIG
+        .replace("admin = \"127.0.0.1:7602\"", "admin = \"0.0.0.0:7602\"\ninsecure_non_loopback = true");
     assert!(parse(&accepted).is_ok());
     assert!(parse(&VALID_CONFIG.replace("admin = \"127.0.0.1:7602\"", "admin = \"[::1]:7602\"")).is_ok());
 }
@@ -360,7 +378,8 @@ fn derives_advertised_kafka_address() {
         let text = VALID_CONFIG.replace("[listen]", &format!("[listen]\n{listen}"));
         parse(&text.replace("[node]", &format!("[node]\n{node}")))
     };
-    let advertised = |listen: &str, node: &str| parse_with(listen, node).unwrap().kafka_address().map(String::from);
+    let advertised =
+        |listen: &str, node: &str| parse_with(listen, node).unwrap().kafka_address().map(String::from);
     assert_eq!(advertised("", ""), None);
     let local = "kafka = \"127.0.0.1:9092\"";
     assert_eq!(advertised(local, "").as_deref(), Some("127.0.0.1:9092"));

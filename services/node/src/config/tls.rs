@@ -152,7 +152,9 @@ impl TlsSection {
             if is_set && !has_required {
                 return Some((
                     key,
-                    format!("has no effect without tls.{required_key}; set tls.{required_key}, or remove this key"),
+                    format!(
+                        "has no effect without tls.{required_key}; set tls.{required_key}, or remove this key"
+                    ),
                 ));
             }
         }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use meridian_types::limits::SHARDS;
-use meridian_wire::endpoint;
+use meridian_wire::endpoint_host;
 
 use super::{ConfigError, NodeConfig, Span};
 
@@ -50,11 +50,15 @@ impl NodeConfig {
     }
 
     fn check_tls(&self) -> Result<(), ConfigError> {
-        self.tls.find_invalid().map_or(Ok(()), |(key, reason)| Err(self.invalid(format!("tls.{key}"), reason)))
+        self.tls
+            .find_invalid()
+            .map_or(Ok(()), |(key, reason)| Err(self.invalid(format!("tls.{key}"), reason)))
     }
 
     fn check_console(&self) -> Result<(), ConfigError> {
-        self.console.find_invalid().map_or(Ok(()), |(key, reason)| Err(self.invalid(format!("console.{key}"), reason)))
+        self.console
+            .find_invalid()
+            .map_or(Ok(()), |(key, reason)| Err(self.invalid(format!("console.{key}"), reason)))
     }
 
     fn check_telemetry(&self) -> Result<(), ConfigError> {
@@ -149,8 +153,10 @@ impl NodeConfig {
 
     fn check_local_node(&self) -> Result<(), ConfigError> {
         let local = &self.node;
-        let advertised =
-            [("node.advertise_peer", &local.advertise_peer), ("node.advertise_client", &local.advertise_client)];
+        let advertised = [
+            ("node.advertise_peer", &local.advertise_peer),
+            ("node.advertise_client", &local.advertise_client),
+        ];
         let Some(founder) = self.cluster.nodes.iter().find(|n| n.id == local.id) else {
             return self.check_joining_node(advertised);
         };
@@ -217,7 +223,10 @@ impl NodeConfig {
                     format!("{address} is already used by listen.{other}; give each listener its own port"),
                 ));
             }
-            if !address.ip().is_loopback() && !self.tls.requires_tls(name) && !self.listen.insecure_non_loopback {
+            if !address.ip().is_loopback()
+                && !self.tls.requires_tls(name)
+                && !self.listen.insecure_non_loopback
+            {
                 let prefix = if *name == "kafka" { "client" } else { *name };
                 return Err(self.invalid(
                     format!("listen.{name}"),
@@ -290,8 +299,9 @@ impl NodeConfig {
         }
         if storage.retention_check_every.get() < MIN_RETENTION_CHECK_INTERVAL {
             let min = super::Span(MIN_RETENTION_CHECK_INTERVAL);
-            return Err(self
-                .invalid("storage.retention_check_every", format!("is too short; the minimum is {min}")));
+            return Err(
+                self.invalid("storage.retention_check_every", format!("is too short; the minimum is {min}"))
+            );
         }
         if limits.slow_reader.get().is_zero() {
             return Err(self.invalid("limits.slow_reader", "must be greater than 0"));

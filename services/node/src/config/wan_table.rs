@@ -25,38 +25,24 @@ pub enum WanError {
     },
     /// The key can be split in more than one way, because region names contain hyphens.
     #[error("{key:?} is ambiguous: it matches more than one pair of regions; rename a region")]
-    Ambiguous {
-        key: String,
-    },
+    Ambiguous { key: String },
     /// The key names one region twice, as in `us-us`.
     #[error("{key:?} specifies the same region twice; latency within a region is not simulated")]
-    SameRegion {
-        key: String,
-    },
+    SameRegion { key: String },
     /// A pair appears twice, as in `us-eu` and `eu-us`.
     #[error("{key:?} is given twice; one round-trip time applies to both directions")]
-    Duplicate {
-        key: String,
-    },
+    Duplicate { key: String },
     /// The entry does not have the form `us-eu=80ms`.
     #[error(
         "{key:?} is not a round-trip time; expected a comma-separated list of entries such as us-eu=80ms"
     )]
-    Malformed {
-        key: String,
-    },
+    Malformed { key: String },
     /// The value is not a duration.
     #[error("{key}: {source}")]
-    Duration {
-        key: String,
-        source: UnitError,
-    },
+    Duration { key: String, source: UnitError },
     /// The round-trip time is unrealistically long.
     #[error("{key}: {span} is longer than a minute")]
-    TooLong {
-        key: String,
-        span: Span,
-    },
+    TooLong { key: String, span: Span },
 }
 
 impl WanError {

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use meridian_access::{Proof, Signature};
 use meridian_kafka::{
-    Broker, Backend, Caller, Extent, Direction, ReadResult, StreamNames, Peer, PublishRequest, PublishResult, Credentials, ViewKey, StreamView,
-    ReadRequest, ClusterInfo,
+    Backend, Broker, Caller, ClusterInfo, Credentials, Direction, Extent, Peer, PublishRequest,
+    PublishResult, ReadRequest, ReadResult, StreamNames, StreamView, ViewKey,
 };
 use meridian_metadata::catalog::StreamRow;
-use meridian_sessions::{FetchedLane, ProtocolSession, LaneExtent, LaneFetch, Traffic};
+use meridian_sessions::{FetchedLane, LaneExtent, LaneFetch, ProtocolSession, Traffic};
 use meridian_types::{Lane, NodeId, Offset, StreamId, TenantName, Timestamp};
 use meridian_wire::{ApiError, Rpc, v1};
 
@@ -94,7 +94,8 @@ impl Caller for NodeCaller {
     }
 
     fn cluster_info(&self) -> ClusterInfo {
-        let BackendParts { local_node, catalog, auto_create_topics, max_transaction_timeout_ms, .. } = &self.backend.0.0;
+        let BackendParts { local_node, catalog, auto_create_topics, max_transaction_timeout_ms, .. } =
+            &self.backend.0.0;
         ClusterInfo {
             // Each region appears to Kafka clients as a separate cluster.
             cluster_id: format!("{}.{}", local_node.cluster, local_node.region),
@@ -147,8 +148,11 @@ impl Caller for NodeCaller {
         let PublishRequest { stream, partition, batch, timeout, require_regions } = batch;
         let base_offset = self.session.publish(stream.id, partition, batch, timeout, require_regions).await?;
         let BackendParts { catalog, host, .. } = &self.backend.0.0;
-        let log_start =
-            catalog.state().trimmed_before(Lane { stream: stream.id, partition, origin: host.local_origin() });
+        let log_start = catalog.state().trimmed_before(Lane {
+            stream: stream.id,
+            partition,
+            origin: host.local_origin(),
+        });
         Ok(PublishResult { base_offset, log_start })
     }
 
@@ -187,16 +191,15 @@ impl Caller for NodeCaller {
     }
 
     async fn read(&self, requests: Vec<ReadRequest>) -> Vec<Result<ReadResult, ApiError>> {
-        let part = |ReadRequest { lane, from, max_bytes, read_committed }| LaneFetch { lane, from, bytes: max_bytes, only_stable: read_committed };
+        let part = |ReadRequest { lane, from, max_bytes, read_committed }| LaneFetch {
+            lane,
+            from,
+            bytes: max_bytes,
+            only_stable: read_committed,
+        };
         let parts: Vec<LaneFetch> = requests.into_iter().map(part).collect();
-        let convert = |FetchedLane { batches, start, end, stable, aborted, transactions, memory_permit }| ReadResult {
-            batches,
-            start,
-            end,
-            stable,
-            aborted,
-            transactions,
-            memory_guard: memory_permit,
+        let convert = |FetchedLane { batches, start, end, stable, aborted, transactions, memory_permit }| {
+            ReadResult { batches, start, end, stable, aborted, transactions, memory_guard: memory_permit }
         };
         self.session.read(&parts).await.into_iter().map(|read| read.map(convert)).collect()
     }

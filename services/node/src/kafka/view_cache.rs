@@ -48,7 +48,8 @@ impl ViewCache {
     }
 
     fn look_up(&self, row: &Arc<StreamRow>, leaders: &mut LeaderLookup) -> Arc<StreamView> {
-        let entry = self.0.lock().get(&row.id).filter(|entry| entry.is_fresh(row)).map(|entry| entry.view.clone());
+        let entry =
+            self.0.lock().get(&row.id).filter(|entry| entry.is_fresh(row)).map(|entry| entry.view.clone());
         entry.unwrap_or_else(|| {
             let view = Arc::new(leaders.build_view(row));
             self.insert(CacheEntry { row: row.clone(), cached_at: Instant::now(), view: view.clone() });
@@ -93,7 +94,8 @@ impl<'a> LeaderLookup<'a> {
 
     fn leader_of(&mut self, shard: ShardId) -> Option<NodeId> {
         let Self { parts, brokers, leader_by_shard } = self;
-        let is_broker = |node: &NodeId| brokers.get_or_init(|| parts.region.kafka_addresses()).contains_key(node);
+        let is_broker =
+            |node: &NodeId| brokers.get_or_init(|| parts.region.kafka_addresses()).contains_key(node);
         *leader_by_shard.entry(shard).or_insert_with(|| match parts.region.route(shard) {
             Route::Remote(node) if is_broker(&node) => Some(node),
             // If the leader has no Kafka listener, this node advertises itself and forwards the requests.

@@ -39,9 +39,9 @@ use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use super::console::{RemoteAddr, Console};
+use super::console::{Console, RemoteAddr};
 use super::waiting::WaitReason;
-use super::{Node, LateServices, ServingSlot};
+use super::{LateServices, Node, ServingSlot};
 use crate::config::NodeConfig;
 use crate::connection_limit::{AcceptedStream, Activity, InUseGuard, limit_connections};
 use crate::tls::NodeTls;
@@ -69,7 +69,9 @@ pub(super) fn serve(
     };
     let (address, limit) =
         (node.config.listen.admin, fd_limit::admin_connections(node.config.limits.connections));
-    let incoming = limit_connections(accept_with_retry(listener, "admin"), "admin", limit, node.tls.admin.clone()).boxed();
+    let incoming =
+        limit_connections(accept_with_retry(listener, "admin"), "admin", limit, node.tls.admin.clone())
+            .boxed();
     let router = admin.router().merge(Console::new(node, serving).router()).layer(from_fn(track_request));
     let service = router.into_make_service_with_connect_info::<AdminConnection>();
     tokio::spawn(async move {
@@ -227,7 +229,12 @@ async fn metrics(State(admin): State<AdminState>) -> impl IntoResponse {
 }
 
 /// Collects and encodes the current metrics.
-pub(super) async fn metrics_text(serving: &ServingSlot, metrics: &Metrics, tls: &NodeTls, data: &Path) -> String {
+pub(super) async fn metrics_text(
+    serving: &ServingSlot,
+    metrics: &Metrics,
+    tls: &NodeTls,
+    data: &Path,
+) -> String {
     tls.collect(metrics);
     process::collect(metrics, data);
     let serving = serving.read().clone();

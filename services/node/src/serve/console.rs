@@ -16,11 +16,11 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
 use meridian_access::{Session, SessionToken, Sessions};
-use meridian_console::{CookieMode, RequestGuard, PAGE_HEADERS, is_loopback, serve_page};
+use meridian_console::{CookieMode, PAGE_HEADERS, RequestGuard, is_loopback, serve_page};
 use meridian_gateway::grpc_web::GrpcWebHandler;
 use meridian_metadata::CatalogHandle;
 use meridian_types::Clock;
-use meridian_wire::{ApiError, Reason, endpoint};
+use meridian_wire::{ApiError, Reason, endpoint_host};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -65,7 +65,10 @@ impl Console {
             catalog: node.catalog.clone(),
             clock: node.clock.clone(),
             config: node.config.console.clone(),
-            request_guard: RequestGuard { auth_required: node.config.auth.required, hosts: allowed_hosts(&node.config) },
+            request_guard: RequestGuard {
+                auth_required: node.config.auth.required,
+                hosts: allowed_hosts(&node.config),
+            },
             sessions: Mutex::default(),
         }))
     }
@@ -173,7 +176,9 @@ async fn log_in(
         return error_response(StatusCode::UNAUTHORIZED, INSECURE_LOGIN_MESSAGE);
     };
     let gateway = console.0.serving.read().as_ref().map(|(admin, ..)| admin.gateway().clone());
-    let Some(gateway) = gateway else { return error_response(StatusCode::SERVICE_UNAVAILABLE, starting_error().message) };
+    let Some(gateway) = gateway else {
+        return error_response(StatusCode::SERVICE_UNAVAILABLE, starting_error().message);
+    };
     let key = match gateway.log_in(&api_key, from) {
         Ok(key) => key,
         Err(error) if error.reason == Reason::Unauthenticated => {
@@ -206,13 +211,17 @@ async fn handle_request(
     if request.method().is_safe() && request.method() != Method::OPTIONS {
         return serve_page(request.uri().path(), request.headers()).map(Body::from);
     }
-    let content_type = request.headers().get(CONTENT_TYPE).and_then(|content_type| content_type.to_str().ok());
-    if request.method() != Method::POST || !content_type.is_some_and(|content_type| content_type.starts_with("application/grpc-web"))
+    let content_type =
+        request.headers().get(CONTENT_TYPE).and_then(|content_type| content_type.to_str().ok());
+    if request.method() != Method::POST
+        || !content_type.is_some_and(|content_type| content_type.starts_with("application/grpc-web"))
     {
         return StatusCode::METHOD_NOT_ALLOWED.into_response();
     }
     let browsers = console.0.serving.read().as_ref().map(|(.., browsers)| browsers.clone());
-    let Some(browsers) = browsers else { return GrpcWebHandler::error_response(starting_error()).map(Body::new) };
+    let Some(browsers) = browsers else {
+        return GrpcWebHandler::error_response(starting_error()).map(Body::new);
+    };
     let key = console.session(request.headers()).map(|session| session.key);
     Box::pin(browsers.handle(request, from, key)).await.map(Body::new)
 }

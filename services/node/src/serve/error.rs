@@ -11,8 +11,8 @@ use meridian_storage::{IdentityError, VolumeError};
 use meridian_tls::TlsError;
 use meridian_types::Origin;
 
-use crate::fd_limit::FdLimitError;
 use crate::data_dir::DataDirError;
+use crate::fd_limit::FdLimitError;
 
 /// An error that prevents a node from starting, or that stops it.
 #[derive(Debug, thiserror::Error)]
@@ -27,16 +27,9 @@ pub enum ServeError {
         "cannot bind the {listener} listener to {address}: {source}; {}, or change `listen.{listener}`",
         if source.kind() == ErrorKind::AddrNotAvailable { "assign the address to this machine" } else { "stop the process that uses this address" }
     )]
-    Listen {
-        listener: &'static str,
-        address: SocketAddr,
-        source: std::io::Error,
-    },
+    Listen { listener: &'static str, address: SocketAddr, source: std::io::Error },
     #[error("cannot load the certificate of the {listener} listener: {source}")]
-    Tls {
-        listener: &'static str,
-        source: TlsError,
-    },
+    Tls { listener: &'static str, source: TlsError },
     /// The open file limit is too low.
     #[error(transparent)]
     FdLimit(#[from] FdLimitError),

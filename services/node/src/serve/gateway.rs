@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::OptionFuture;
-use meridian_admin::access::new_key::{try_enable_scram, enable_scram};
+use meridian_admin::access::new_key::{enable_scram, try_enable_scram};
 use meridian_admin::admin::Admin;
 use meridian_admin::operate::overview::samples::run_overview_sampler;
 use meridian_gateway::admission::key_usage::run_key_usage_writer;
@@ -18,8 +18,8 @@ use meridian_gateway::{Environment, Gateway, GatewayConfig};
 use meridian_groups::compaction::run_group_compaction;
 use meridian_groups::manager::GroupManager;
 use meridian_groups::queue::resume::run_queue_resumer;
-use meridian_metering::billing::state::Billing;
 use meridian_metering::billing::gauges::run_billing_gauges;
+use meridian_metering::billing::state::Billing;
 use meridian_metering::quota_task::run_quota_sync;
 use meridian_metering::usage::meter::UsageMeter;
 use meridian_mirror::Links;
@@ -35,8 +35,8 @@ use tower::Layer as _;
 use super::error::ServeError;
 use super::kafka;
 use super::listeners::{ClientListeners, wait_for_failure};
-use super::routes::{Health, routes};
 use super::node_info::LocalNodeInfo;
+use super::routes::{Health, routes};
 use super::{Node, ServingSlot};
 use crate::config::{ConsoleSection, WhenFull};
 use crate::owner_key;
@@ -54,7 +54,12 @@ const OWNER_KEY_TIMEOUT: Duration = Duration::from_secs(5);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Builds the API services. The returned handle leads to all of them.
-pub(super) fn services(node: &Node, host: &Arc<ShardHost>, links: &Arc<Links>, serving: &ServingSlot) -> Admin {
+pub(super) fn services(
+    node: &Node,
+    host: &Arc<ShardHost>,
+    links: &Arc<Links>,
+    serving: &ServingSlot,
+) -> Admin {
     let limits = &node.config.limits;
     let context = NodeContext::new(NodeComponents {
         me: node.local_node.clone(),
@@ -133,7 +138,12 @@ impl ClientServers {
         let window_bytes = u32::try_from(limits.connection_window_bytes.0).unwrap_or(u32::MAX);
         let max_age = node.config.tls.connection_age.into();
         let tls = node.tls.client.clone();
-        let http = HttpLimits { window_bytes, max_frame_bytes: MAX_CLIENT_FRAME_BYTES, max_requests: MAX_REQUESTS_PER_CONNECTION, max_age };
+        let http = HttpLimits {
+            window_bytes,
+            max_frame_bytes: MAX_CLIENT_FRAME_BYTES,
+            max_requests: MAX_REQUESTS_PER_CONNECTION,
+            max_age,
+        };
         let slots = ConnectionSlots::new(limits.connections);
         let kafka = kafka::serve(
             node,

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use meridian_groups::manager::GroupManager;
 use meridian_kafka::{Peer, Settings};
-use meridian_sessions::{AcceptedConnection, ProtocolSessions, accept};
+use meridian_sessions::{AcceptedConnection, ProtocolSessions, handshakes};
 use meridian_transport::connections::{ConnectionSlots, accept};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 use super::Node;
-use crate::kafka::{NodeBackend, BackendParts};
+use crate::kafka::{BackendParts, NodeBackend};
 
 /// Matches the idle timeout of Kafka's own brokers, which clients rely on.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -49,7 +49,8 @@ pub(super) fn serve(
         .unwrap_or(u32::MAX),
     });
     let settings = Settings {
-        max_request_bytes: usize::try_from(node.config.limits.publish_bytes_in_flight.0).unwrap_or(usize::MAX),
+        max_request_bytes: usize::try_from(node.config.limits.publish_bytes_in_flight.0)
+            .unwrap_or(usize::MAX),
         idle_timeout: IDLE_TIMEOUT,
         client_port: node.config.listen.client.port(),
     };

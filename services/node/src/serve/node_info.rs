@@ -16,8 +16,8 @@ use nix::sys::statvfs::statvfs;
 
 use super::admin::metrics_text;
 use super::{Node, ServingSlot, usage_reports};
-use crate::disk_syncs::DiskSyncs;
 use crate::data_dir::Layout;
+use crate::disk_syncs::DiskSyncs;
 use crate::tls::NodeTls;
 use crate::{machine_memory, process, recent_warnings};
 

@@ -25,7 +25,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
 
-use super::{Node, LateServices};
+use super::{LateServices, Node};
 use crate::config::NodeConfig;
 use crate::connection_limit::limit_connections;
 use crate::fd_limit;
@@ -52,8 +52,9 @@ pub(super) fn serve(
         Arc::new(node.region.clone()),
     );
     let limit = fd_limit::peer_connections(node.config.limits.connections);
-    let incoming = limit_connections(accept_with_retry(listener, "peer"), "peer", limit, node.tls.peer.clone())
-        .map(|(stream, _)| Ok::<_, std::io::Error>(PeerStream::new(stream)));
+    let incoming =
+        limit_connections(accept_with_retry(listener, "peer"), "peer", limit, node.tls.peer.clone())
+            .map(|(stream, _)| Ok::<_, std::io::Error>(PeerStream::new(stream)));
     tokio::spawn(
         Server::builder()
             .initial_stream_window_size(4 * 1024 * 1024)

@@ -15,9 +15,9 @@ use meridian_metadata::{
 };
 use meridian_mirror::{DurableMarks, NodeIdentity};
 use meridian_region::{
-    RegionAgent, CatalogShards, ClusterPlan, Founder, BootstrapError, RegionConfig, announce_cluster, join_cluster,
-    join_region, reconcile_catalog_members, reconcile_nodes, run_auto_restore, report_feature_level, until_excluded,
-    peer_validator,
+    BootstrapError, CatalogShards, ClusterPlan, Founder, RegionAgent, RegionConfig, announce_cluster,
+    join_cluster, join_region, peer_validator, reconcile_catalog_members, reconcile_nodes,
+    report_feature_level, run_auto_restore, until_excluded,
 };
 use meridian_types::{Clock, Origin};
 use tokio::task::JoinSet;
@@ -26,8 +26,8 @@ use super::Node;
 use super::error::ServeError;
 use super::waiting::WaitReason;
 use crate::config::{NodeConfig, RaftSection, Span};
-use crate::fatal::fatal;
 use crate::data_dir::DataDir;
+use crate::fatal::fatal;
 use crate::peer_dialer::PeerDialer;
 use crate::tls::NodeTls;
 
@@ -58,24 +58,30 @@ impl RaftGroups {
         // dialer.
         let link_dialer = PeerDialer::new(&config, &local_node, tls.outbound());
         let on_fatal: FatalHandler = Arc::new(|message| fatal(message));
-        let group =
-            CatalogGroup::start(catalog_config(&config, &local_node, data_dir), link_dialer.clone(), on_fatal.clone()).await?;
+        let group = CatalogGroup::start(
+            catalog_config(&config, &local_node, data_dir),
+            link_dialer.clone(),
+            on_fatal.clone(),
+        )
+        .await?;
         let catalog = group.handle();
         // Placement has its own channels, so that its urgent messages do not queue behind the catalog's.
         let placement_dialer = PeerDialer::new(&config, &local_node, tls.outbound());
         // Reads have their own channels too, so that they delay neither group. Greetings also use these.
-        let read_dialer = PeerDialer::with_timeout(&config, &local_node, tls.outbound(), READ_CONNECT_TIMEOUT);
+        let read_dialer =
+            PeerDialer::with_timeout(&config, &local_node, tls.outbound(), READ_CONNECT_TIMEOUT);
         let home = local_origin(&config, &catalog.state());
         local_node.incarnation = home.incarnation;
         let placement_config = placement_config(&config, &local_node, data_dir);
-        let placement = match PlacementGroup::start(placement_config, placement_dialer.clone(), on_fatal).await {
-            Ok(placement) => placement,
-            Err(error) => {
-                // RocksDB aborts a process that exits with its files open.
-                group.close().await;
-                return Err(error.into());
-            }
-        };
+        let placement =
+            match PlacementGroup::start(placement_config, placement_dialer.clone(), on_fatal).await {
+                Ok(placement) => placement,
+                Err(error) => {
+                    // RocksDB aborts a process that exits with its files open.
+                    group.close().await;
+                    return Err(error.into());
+                }
+            };
         let durable_board = Arc::new(DurableMarks::default());
         let vetting = peer_validator(catalog.clone(), config.cluster.allow_founding);
         let (region, agent) = RegionAgent::new(
@@ -143,7 +149,16 @@ impl RaftGroups {
         ));
         let plan = cluster_plan(&node.config);
         let report = |reason: String| wait_reason.set(Some(reason));
-        join_cluster(&plan, &node.local_node, catalog, &placement, &greeting_channels(node), &**clock, report).await?;
+        join_cluster(
+            &plan,
+            &node.local_node,
+            catalog,
+            &placement,
+            &greeting_channels(node),
+            &**clock,
+            report,
+        )
+        .await?;
         if !node.config.is_founder() {
             let founders = plan.founders.iter().map(|founder| (founder.id, founder.peer_address.clone()));
             self.tasks.spawn(announce_cluster(founders.collect(), catalog.clone()));
@@ -192,7 +207,11 @@ fn placement_config(config: &NodeConfig, local_node: &NodeIdentity, data_dir: &D
         min_election_timeout: config.placement.election_min.into(),
         max_election_timeout: config.placement.election_max.into(),
         generation: local_node.incarnation.0,
-        ..RaftConfig::placement(local_node.node, local_node.disk, data_dir.layout.placement_dir(local_node.incarnation))
+        ..RaftConfig::placement(
+            local_node.node,
+            local_node.disk,
+            data_dir.layout.placement_dir(local_node.incarnation),
+        )
     }
 }
 

@@ -10,10 +10,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_metadata::catalog::{RetentionPolicy as CatalogKeeping, StreamRow};
+use meridian_metadata::catalog::{RetentionPolicy as CatalogRetention, StreamRow};
 use meridian_region::{BootstrapError, GapRecorder, mirrored_by_all};
 use meridian_shard::{
-    GroupPlacement, CleanupReport, CleanerConfig, EarlyDrop, HostConfig, LaneRetention, RetentionLookup, ShardHost,
+    CleanerConfig, CleanupReport, EarlyDrop, GroupPlacement, HostConfig, LaneRetention, RetentionLookup,
+    ShardHost,
 };
 use meridian_storage::index::{Index, RocksConfig, RocksKeyValue};
 use meridian_storage::{
@@ -26,8 +27,8 @@ use tokio::task::JoinSet;
 use super::Node;
 use super::error::ServeError;
 use crate::config::{NodeConfig, WhenFull};
-use crate::fatal::fatal;
 use crate::data_dir::DataDir;
+use crate::fatal::fatal;
 
 /// The node's open storage and its background tasks.
 pub(super) struct Storage {
@@ -46,7 +47,10 @@ impl Storage {
         let state = node.catalog.state();
         let region = state.region_by_name(&node.local_node.region).cloned();
         let region = region.ok_or_else(|| {
-            BootstrapError::CatalogMismatch(format!("region {} does not exist in the catalog", node.local_node.region))
+            BootstrapError::CatalogMismatch(format!(
+                "region {} does not exist in the catalog",
+                node.local_node.region
+            ))
         })?;
         let limits = &node.config.limits;
         let memory = limits.index_memory_bytes.0 as usize;
@@ -118,7 +122,8 @@ impl Storage {
             let (host, metrics) = (host.clone(), node.metrics.clone());
             let (catalog, home) = (node.catalog.clone(), node.home.region);
             let retention: RetentionLookup = Arc::new(move |stream| {
-                let CatalogKeeping { max_age, max_bytes, trimmed: trimmed_to, deleted } = catalog.state().retention_policy(stream, home);
+                let CatalogRetention { max_age, max_bytes, trimmed: trimmed_to, deleted } =
+                    catalog.state().retention_policy(stream, home);
                 Some(LaneRetention { max_age, retained_bytes: max_bytes, trimmed_to, is_deleted: deleted })
             });
             let when_full = match storage.when_full {

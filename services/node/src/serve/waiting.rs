@@ -55,7 +55,12 @@ impl WaitReason {
                 let slots = ConnectionSlots::new(config.limits.connections);
                 let incoming = accept(listener, "client", slots, metrics);
                 let max_age = config.tls.connection_age.into();
-                let http = HttpLimits { window_bytes: 128 * 1024, max_frame_bytes: 16 * 1024, max_requests: 256, max_age };
+                let http = HttpLimits {
+                    window_bytes: 128 * 1024,
+                    max_frame_bytes: 16 * 1024,
+                    max_requests: 256,
+                    max_age,
+                };
                 let service = NotReadyService { node: config.node.id, reason: self.clone() };
                 let kafka_port = config.listen.kafka.map(|address| address.port());
                 serve(incoming, tls, service, http, kafka_port, CancellationToken::new()).await;

@@ -18,7 +18,8 @@ impl LossReporter {
     /// Adds `count` losses. Returns the number to report, if a report is due.
     pub fn record_loss(&mut self, count: u64, now: Instant) -> Option<u64> {
         self.unreported += count;
-        let is_throttled = self.reported_at.is_some_and(|at| now.saturating_duration_since(at) < REPORT_INTERVAL);
+        let is_throttled =
+            self.reported_at.is_some_and(|at| now.saturating_duration_since(at) < REPORT_INTERVAL);
         if is_throttled {
             return None;
         }

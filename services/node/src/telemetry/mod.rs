@@ -9,16 +9,16 @@
 //! ```
 
 mod collector;
+mod logging_exporter;
 mod losses;
 mod queue;
-mod logging_exporter;
 mod spans;
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime};
 
-use meridian_batch::{Limits, MaybeTraces, SampledEvent, Step, CompletedStep, sampled};
+use meridian_batch::{CompletedStep, Limits, MaybeTraces, SampledEvent, Step, sampled};
 use meridian_gateway::gateway::stream_counts::qualified_stream_name;
 use meridian_metadata::CatalogHandle;
 use meridian_mirror::NodeIdentity;
@@ -29,9 +29,9 @@ use opentelemetry::{Context, KeyValue};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::{Sampler, SdkTracer, SdkTracerProvider};
 
-use self::queue::{StepQueue, StepReceiver};
 use self::logging_exporter::LoggingExporter;
-use self::spans::{MAX_SPAN_LINKS, LaneNames, build_span};
+use self::queue::{StepQueue, StepReceiver};
+use self::spans::{LaneNames, MAX_SPAN_LINKS, build_span};
 use crate::config::{NodeConfig, TelemetrySection};
 
 /// How long a stopping node waits for the remaining spans to be exported.
@@ -142,7 +142,9 @@ fn resource(local_node: &NodeIdentity) -> Resource {
     let is_overridden = |defaults: &KeyValue| {
         from_env.get_ref(&defaults.key).is_some_and(|value| !value.as_str().starts_with("unknown_service"))
     };
-    Resource::builder().with_attributes(defaults.into_iter().filter(|defaults| !is_overridden(defaults))).build()
+    Resource::builder()
+        .with_attributes(defaults.into_iter().filter(|defaults| !is_overridden(defaults)))
+        .build()
 }
 
 /// Inspects batches and creates spans for their sampled events.

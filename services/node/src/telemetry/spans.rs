@@ -1,6 +1,6 @@
 //! Builds the span for a batch's step, following OpenTelemetry's semantic conventions for messaging.
 
-use meridian_batch::{SampledEvent, Step, CompletedStep, TraceContext};
+use meridian_batch::{CompletedStep, SampledEvent, Step, TraceContext};
 use opentelemetry::KeyValue;
 use opentelemetry::trace::{
     Link, SpanBuilder, SpanContext, SpanId, SpanKind, TraceFlags, TraceId, TraceState,
@@ -74,8 +74,18 @@ mod tests {
         let (base, from) = (Offset(40), Offset(40));
         let (started_at, duration) = (SystemTime::UNIX_EPOCH, Duration::ZERO);
         let batch = Bytes::new();
-        let step =
-            CompletedStep { step, lane, base, events, batch, from, not_before: None, started_at, duration, latency: None };
+        let step = CompletedStep {
+            step,
+            lane,
+            base,
+            events,
+            batch,
+            from,
+            not_before: None,
+            started_at,
+            duration,
+            latency: None,
+        };
         let event = |index: &u32| SampledEvent {
             index: *index,
             context: TraceContext { trace_id: 7, span_id: u64::from(*index) + 1, flags: 1 },
@@ -85,7 +95,10 @@ mod tests {
     }
 
     fn attribute(attributes: &[KeyValue], name: &str) -> Option<String> {
-        attributes.iter().find(|attribute| attribute.key.as_str() == name).map(|attribute| attribute.value.to_string())
+        attributes
+            .iter()
+            .find(|attribute| attribute.key.as_str() == name)
+            .map(|attribute| attribute.value.to_string())
     }
 
     #[test]

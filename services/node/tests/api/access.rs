@@ -85,7 +85,8 @@ async fn every_call_requires_key_and_cluster_calls_require_grant() {
             assert_eq!(error.reason, Reason::Unauthenticated, "{}", spec.path);
         }
         if matches!(spec.requirement, Requirement::Permission(_, Scope::Cluster)) {
-            let error = api_error(call_empty(&node, spec.path, Some(&ungranted_key)).await.expect_err(spec.path));
+            let error =
+                api_error(call_empty(&node, spec.path, Some(&ungranted_key)).await.expect_err(spec.path));
             assert_eq!(error.reason, Reason::PermissionDenied, "{}", spec.path);
             assert!(error.message.contains("meridian grant create service:stranger"), "{error}");
         }
@@ -122,7 +123,9 @@ async fn principal_is_limited_to_its_grants() {
     assert!(billing.admin().get_stream("secrets").await.is_err());
     assert!(billing.admin().create_grant(grant("service:billing", "owner", "cluster")).await.is_err());
 
-    let check = async |admin: &Admin, principal, permission, resource| admin.check_access(principal, permission, resource).await;
+    let check = async |admin: &Admin, principal, permission, resource| {
+        admin.check_access(principal, permission, resource).await
+    };
     assert!(check(&billing.admin(), None, "publish", "default/orders").await.unwrap().allowed);
     let decision = check(&owner, Some("service:billing"), "consume", "default/orders").await.unwrap();
     assert_eq!((decision.allowed, decision.smallest_role.as_str()), (false, "consumer"));
@@ -215,7 +218,8 @@ async fn revocation_ends_idle_and_busy_streams() {
             "denied" => owner.delete_grant(grant(&principal, "developer", "default/*")).await.unwrap(),
             _ => owner.delete_service_account(&principal).await.unwrap(),
         });
-        let reasons = async { tokio::join!(final_reason(idle), final_reason(reading), final_reason(publishing)) };
+        let reasons =
+            async { tokio::join!(final_reason(idle), final_reason(reading), final_reason(publishing)) };
         let reasons = tokio::time::timeout(TEST_TIMEOUT, reasons).await.expect("they end");
         assert_eq!(reasons, (expected, expected, expected), "{name}");
         assert!(start.elapsed() < REVOCATION_TIMEOUT, "{name}: {:?}", start.elapsed());
@@ -316,9 +320,13 @@ async fn infers_tenant_unless_ambiguous() {
     owner.create_tenant("shop").await.unwrap();
     let shop_owner = create_service(&owner, "keeper", &[("owner", "shop/*")]).await;
     let stream = v1::StreamRef { tenant: String::new(), stream: "orders".into() };
-    let request = v1::CreateStreamRequest { stream: Some(stream), settings: Some(with_partitions(1)), timeout_ms: 0 };
+    let request =
+        v1::CreateStreamRequest { stream: Some(stream), settings: Some(with_partitions(1)), timeout_ms: 0 };
     node.streams().create_stream(with_key(request, &shop_owner)).await.unwrap();
-    assert_eq!((list(&shop_owner).await.unwrap(), tenant(&shop_owner).await.as_str()), (vec!["shop".into()], "shop"));
+    assert_eq!(
+        (list(&shop_owner).await.unwrap(), tenant(&shop_owner).await.as_str()),
+        (vec!["shop".into()], "shop")
+    );
 
     let both = create_service(&owner, "both", &[("viewer", "shop/*"), ("viewer", "default/orders")]).await;
     let error = assert_reason(list(&both).await, Reason::InvalidArgument, "which of them");
@@ -326,7 +334,10 @@ async fn infers_tenant_unless_ambiguous() {
     assert_eq!(tenant(&both).await, "");
     assert_eq!(owner.who_am_i().await.unwrap().tenant, "default", "another one changes nothing for it");
     let default_tenant_client = client(&node, &both).in_own_tenant();
-    let SdkError::Refused(error) = default_tenant_client.admin().get_stream("orders").await.unwrap_err() else { panic!() };
+    let SdkError::Refused(error) = default_tenant_client.admin().get_stream("orders").await.unwrap_err()
+    else {
+        panic!()
+    };
     assert_eq!(error.reason, Reason::InvalidArgument);
     assert!(error.message.ends_with("specify one of default, shop"), "{error}");
 }

@@ -62,7 +62,9 @@ async fn deduplicates_retries_across_partition_increases() {
     let id = node.init_producer().await;
     let always_moves = |key: &String| {
         let partition_among = |count| partition_for_key(key.as_bytes(), count);
-        partition_among(2) != partition_among(5) && partition_among(5) != partition_among(12) && partition_among(2) != partition_among(12)
+        partition_among(2) != partition_among(5)
+            && partition_among(5) != partition_among(12)
+            && partition_among(2) != partition_among(12)
     };
     let key = (0..).map(|n| format!("key{n}")).find(always_moves).unwrap();
     let payment = [keyed_event(&key, "pay")];
@@ -129,7 +131,10 @@ async fn keyless_events_stay_on_producer_partition() {
     let mut locations = Vec::new();
     for sequence in 0..3 {
         locations.push(client.publish(sequence, &[value_event("x")]).await.unwrap());
-        assert_eq!(client.publish(sequence, &[value_event("x")]).await.unwrap(), locations[sequence as usize]);
+        assert_eq!(
+            client.publish(sequence, &[value_event("x")]).await.unwrap(),
+            locations[sequence as usize]
+        );
     }
     increase_partitions(&node, "a", 9).await;
     assert_eq!(client.publish(2, &[value_event("x")]).await.unwrap(), locations[2]);
@@ -152,8 +157,11 @@ async fn rejects_stale_partition_count_unless_duplicate() {
     let again = node.publish_batch(batch(0, 2)).await.unwrap();
     assert_eq!((again.first.unwrap().offset, again.duplicate), (first.first.unwrap().offset, true));
     for sequence in [1, 2] {
-        let error =
-            assert_reason(node.publish_batch(batch(sequence, 2)).await, Reason::PartitionsChanged, "an old number");
+        let error = assert_reason(
+            node.publish_batch(batch(sequence, 2)).await,
+            Reason::PartitionsChanged,
+            "an old number",
+        );
         assert_eq!(error.metadata["partitions"], "8");
     }
     assert_eq!(node.end_offset("a", 1).await, 1);
@@ -264,7 +272,12 @@ async fn group_spreads_new_partitions_after_committing_backlog() {
 
 /// Checks a member's events until the group has handled `events` in total, and the member's partition count is one of
 /// `shares`.
-async fn consume_until(member: &mut GroupConsumer, rounds: &Mutex<KeyOrderChecker>, events: usize, shares: &[usize]) {
+async fn consume_until(
+    member: &mut GroupConsumer,
+    rounds: &Mutex<KeyOrderChecker>,
+    events: usize,
+    shares: &[usize],
+) {
     let handled = || rounds.lock().unwrap().0.values().sum::<usize>();
     while handled() < events || !shares.contains(&member.partitions().len()) {
         if let Ok(event) = tokio::time::timeout(Duration::from_millis(20), member.next()).await {
@@ -282,7 +295,10 @@ async fn running_group_preserves_key_order_and_rebalances() {
     let (mut fast, mut slow) = (join().await, join().await);
     let rounds = Mutex::new(KeyOrderChecker::default());
     let shared = async {
-        tokio::join!(consume_until(&mut fast, &rounds, per_count, &[2]), consume_until(&mut slow, &rounds, per_count, &[2]))
+        tokio::join!(
+            consume_until(&mut fast, &rounds, per_count, &[2]),
+            consume_until(&mut slow, &rounds, per_count, &[2])
+        )
     };
     tokio::time::timeout(TEST_TIMEOUT, shared).await.expect("both members have two partitions");
 
@@ -299,9 +315,14 @@ async fn running_group_preserves_key_order_and_rebalances() {
 
     let all = 5 * per_count;
     let rest = async {
-        tokio::join!(consume_until(&mut fast, &rounds, all, &[4, 5]), consume_until(&mut slow, &rounds, all, &[4, 5]))
+        tokio::join!(
+            consume_until(&mut fast, &rounds, all, &[4, 5]),
+            consume_until(&mut slow, &rounds, all, &[4, 5])
+        )
     };
-    tokio::time::timeout(TEST_TIMEOUT, rest).await.expect("all events are handled, and the partitions are spread");
+    tokio::time::timeout(TEST_TIMEOUT, rest)
+        .await
+        .expect("all events are handled, and the partitions are spread");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

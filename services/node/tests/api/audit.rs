@@ -10,7 +10,10 @@ use meridian_wire::{BoundedCodec, Message, REQUEST_ID_KEY, Reason, v1};
 use serde_json::json;
 use tonic::{Request, Response, Status};
 
-use crate::access::{client, http_get, grant, with_partitions, owner_admin, read_owner_key, create_service, start_with_auth, with_key};
+use crate::access::{
+    client, create_service, grant, http_get, owner_admin, read_owner_key, start_with_auth, with_key,
+    with_partitions,
+};
 use crate::support::*;
 
 /// A client for the `system` tenant.
@@ -171,8 +174,10 @@ async fn records_every_change_before_and_after() {
     }
 
     let create = "StreamService.CreateStream";
-    let (before, after) =
-        (find_event(&events, create, AuditStage::Requested), find_event(&events, create, AuditStage::Completed));
+    let (before, after) = (
+        find_event(&events, create, AuditStage::Requested),
+        find_event(&events, create, AuditStage::Completed),
+    );
     assert_eq!(
         (before.principal.as_deref(), before.on.as_deref()),
         (Some("user:owner"), Some("default/orders"))
@@ -216,8 +221,12 @@ async fn records_key_creation_and_revocation() {
         let finished = matching.filter(|event| event.stage == AuditStage::Completed).cloned();
         finished.map(|event| (event.on.unwrap(), event.details, event.outcome.unwrap())).collect()
     };
-    let expected = |resource: &str, details, outcome: &str| (resource.to_owned(), details, outcome.to_owned());
-    assert_eq!(completed("AccessService.CreateApiKey"), [expected(billing, json!({ "new_api_key": id }), "OK")]);
+    let expected =
+        |resource: &str, details, outcome: &str| (resource.to_owned(), details, outcome.to_owned());
+    assert_eq!(
+        completed("AccessService.CreateApiKey"),
+        [expected(billing, json!({ "new_api_key": id }), "OK")]
+    );
     let requested = find_event(&events, "AccessService.CreateApiKey", AuditStage::Requested);
     assert_eq!(requested.details, json!({ "new_api_key": id }), "also where the node dies before it is done");
     let resource = format!("API key {id}");
@@ -279,7 +288,11 @@ async fn no_audit_stream_without_auth() {
     let forged = ApiKey::new(KeyId(1), [1; 32]).reveal();
     let error = read_audit_log(&node, &forged).await.unwrap_err().to_string();
     assert!(error.contains("TENANT_NOT_FOUND") && error.contains("auth.required"), "{error}");
-    let created = v1::CreateStreamRequest { stream: Some(stream_ref("x")), settings: Some(with_partitions(1)), timeout_ms: 0 };
+    let created = v1::CreateStreamRequest {
+        stream: Some(stream_ref("x")),
+        settings: Some(with_partitions(1)),
+        timeout_ms: 0,
+    };
     let response = call(&node, "StreamService/CreateStream", Request::new(created)).await.unwrap();
     assert!(!response.metadata().contains_key(REQUEST_ID_KEY));
     assert_eq!(client(&node, &forged).admin().list_tenants().await.unwrap().len(), 1);
@@ -293,9 +306,11 @@ async fn records_and_aggregates_rejections() {
     let ungranted_key = create_service(&owner, "stranger", &[]).await;
     let forged = ApiKey::new(KeyId(0xabc), [1; 32]).reveal();
     owner.create_stream("secrets", with_partitions(1)).await.unwrap();
-    let deleted = || v1::DeleteStreamRequest { stream: Some(stream_ref("secrets")), timeout_ms: 0, stream_id: 0 };
+    let deleted =
+        || v1::DeleteStreamRequest { stream: Some(stream_ref("secrets")), timeout_ms: 0, stream_id: 0 };
     for _ in 0..ATTEMPTS {
-        for (key, reason) in [(&ungranted_key, Reason::PermissionDenied), (&forged, Reason::Unauthenticated)] {
+        for (key, reason) in [(&ungranted_key, Reason::PermissionDenied), (&forged, Reason::Unauthenticated)]
+        {
             let error = api_error(
                 call(&node, "StreamService/DeleteStream", with_key(deleted(), key)).await.unwrap_err(),
             );
@@ -304,7 +319,8 @@ async fn records_and_aggregates_rejections() {
     }
     // Rejections inside a response stream are recorded too.
     let batches = tokio_stream::once(batch_request("secrets", 0, batch_of(&["x"], None)));
-    let mut responses = node.events().publish_batches(with_key(batches, &ungranted_key)).await.unwrap().into_inner();
+    let mut responses =
+        node.events().publish_batches(with_key(batches, &ungranted_key)).await.unwrap().into_inner();
     responses.message().await.unwrap().expect("an answer");
 
     // So are rejections of cluster operations.
@@ -331,7 +347,8 @@ async fn records_and_aggregates_rejections() {
     assert_eq!(count(Some("service:stranger"), "StreamService.DeleteStream"), ATTEMPTS);
     assert_eq!(count(Some("service:stranger"), "EventService.PublishBatches"), 1);
     assert_eq!(count(Some("service:stranger"), "ClusterService.DrainNode"), 1);
-    let is_publish_batches = |event: &&AuditEvent| event.call.as_deref() == Some("EventService.PublishBatches");
+    let is_publish_batches =
+        |event: &&AuditEvent| event.call.as_deref() == Some("EventService.PublishBatches");
     let denied = events.iter().find(is_publish_batches).unwrap();
     assert_eq!(
         (denied.on.as_deref(), denied.outcome.as_deref()),
@@ -360,13 +377,14 @@ async fn falls_back_to_catalog_and_rejects_unaudited_changes() {
     let stall = node.disk.stall();
     let large = publish_request("busy", vec![value_event(&"x".repeat(100_000))]);
     let mut events = node.events();
-    let blocked_publish = tokio::spawn(async move { events.publish(with_key(large, &writer)).await.map(|_| ()) });
+    let blocked_publish =
+        tokio::spawn(async move { events.publish(with_key(large, &writer)).await.map(|_| ()) });
     wait_until("it is under way", async || node.metric("meridian_request_bytes_in_hand").await > 0).await;
 
     owner.create_stream("repaired", with_partitions(1)).await.unwrap();
     let before = replication(&node, &key).await;
     let replicas = if before == 1 { 3 } else { 1 };
-    let set = || with_key(v1::SetReplicationRequest {  replicas }, &key);
+    let set = || with_key(v1::SetReplicationRequest { replicas }, &key);
     assert!(node.http("POST", "/raft/stop").await.contains("stopped"));
     let error = api_error(node.cluster().set_replication(set()).await.unwrap_err());
     assert_eq!(error.reason, Reason::AuditUnavailable, "{error}");
@@ -379,7 +397,8 @@ async fn falls_back_to_catalog_and_rejects_unaudited_changes() {
     wait_until("what the catalog kept is published", async || {
         let events = read_audit_log(&node, &key).await.unwrap();
         let count = |resource: &str, stage: AuditStage| {
-            let matching = |event: &&AuditEvent| event.on.as_deref() == Some(resource) && event.stage == stage;
+            let matching =
+                |event: &&AuditEvent| event.on.as_deref() == Some(resource) && event.stage == stage;
             events.iter().filter(matching).count()
         };
         count("default/repaired", AuditStage::Requested) >= 2
@@ -414,7 +433,10 @@ async fn all_regions_have_same_audit_log() {
             && stages_of("region eu") == both("us")
     };
     for node in &nodes {
-        wait_until("every region has it all", async || is_complete(&read_audit_log(node, &key).await.unwrap())).await;
+        wait_until("every region has it all", async || {
+            is_complete(&read_audit_log(node, &key).await.unwrap())
+        })
+        .await;
     }
     wait_until("the copies agree", async || {
         let copies = [("us", &nodes[0]), ("eu", &nodes[1])]

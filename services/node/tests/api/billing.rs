@@ -10,7 +10,7 @@ use meridian_wire::v1::get_invoice_request::Format;
 use meridian_wire::{ApiError, Reason, v1};
 use tonic::Request;
 
-use crate::access::{grant, with_partitions, owner_admin, read_owner_key, create_service, with_key};
+use crate::access::{create_service, grant, owner_admin, read_owner_key, with_key, with_partitions};
 use crate::support::*;
 
 /// Charges one cent per published byte.
@@ -36,7 +36,7 @@ macro_rules! ask {
         #[allow(clippy::needless_update)]
         let request = v1::$request { $($field $(: $value)?,)* ..Default::default() };
         let answer = BillingServiceClient::new($who.0.channel.clone()).$method($who.request(request)).await;
-        answer.map(tonic::Response::into_inner).map_err(refusal)
+        answer.map(tonic::Response::into_inner).map_err(api_error)
     }};
 }
 
@@ -88,15 +88,14 @@ impl Caller<'_> {
         ask!(self, put_rate_card, PutRateCardRequest { name: name.into(), text: text.into() })
     }
 
-    async fn put_organisation(self, organisation: v1::Organisation) -> Result<v1::PutOrganisationResponse, ApiError> {
+    async fn put_organisation(
+        self,
+        organisation: v1::Organisation,
+    ) -> Result<v1::PutOrganisationResponse, ApiError> {
         ask!(self, put_organisation, PutOrganisationRequest { organisation: Some(organisation) })
     }
 
-    async fn seal_early(
-        self,
-        month: &str,
-        organisation: &str,
-    ) -> Result<v1::SealInvoicesResponse, ApiError> {
+    async fn seal_early(self, month: &str, organisation: &str) -> Result<v1::SealInvoicesResponse, ApiError> {
         let (month, organisation) = (month.into(), organisation.into());
         ask!(self, seal_invoices, SealInvoicesRequest { month, organisation, early: true })
     }
@@ -108,7 +107,11 @@ impl Caller<'_> {
 
     async fn create_stream(self, tenant: &str, stream: &str) -> Result<(), ApiError> {
         let stream = Some(v1::StreamRef { tenant: tenant.into(), stream: stream.into() });
-        let request = self.request(v1::CreateStreamRequest { stream, settings: Some(with_partitions(1)), timeout_ms: 0 });
+        let request = self.request(v1::CreateStreamRequest {
+            stream,
+            settings: Some(with_partitions(1)),
+            timeout_ms: 0,
+        });
         self.0.streams().create_stream(request).await.map(drop).map_err(api_error)
     }
 
@@ -116,7 +119,8 @@ impl Caller<'_> {
     async fn generate_usage(self, tenant: &str) -> i64 {
         self.create_stream(tenant, "orders").await.unwrap();
         let stream = Some(v1::StreamRef { tenant: tenant.into(), stream: "orders".into() });
-        let request = v1::PublishRequest { stream, ..publish_request("", vec![value_event(&"x".repeat(500))]) };
+        let request =
+            v1::PublishRequest { stream, ..publish_request("", vec![value_event(&"x".repeat(500))]) };
         self.0.events().publish(self.request(request)).await.unwrap();
         let mut bytes = None;
         wait_until("the event is metered", async || {
@@ -137,21 +141,27 @@ async fn seals_verifies_and_credits_invoice() {
     let labels = [("team".to_owned(), "shop".to_owned())].into();
     let acme = v1::Organisation { labels, ..organisation("acme", "list", &["default"]) };
     let put_result = caller.put_organisation(acme.clone()).await.unwrap();
-    assert_eq!((put_result.changed, put_result.organisation.map(|put_result| (put_result.id, put_result.version))), (true, Some((1, 1))));
+    assert_eq!(
+        (put_result.changed, put_result.organisation.map(|put_result| (put_result.id, put_result.version))),
+        (true, Some((1, 1)))
+    );
     assert!(!caller.put_organisation(acme).await.unwrap().changed);
     ask!(caller, put_budget, PutBudgetRequest { budget: budget("acme", "1") }).unwrap();
     let bytes = caller.generate_usage("default").await;
     assert!(bytes > 500, "{bytes}");
 
-    let draft =
-        ask!(caller, get_invoice, GetInvoiceRequest { invoice: current_invoice("acme") }).unwrap().invoice.unwrap();
+    let draft = ask!(caller, get_invoice, GetInvoiceRequest { invoice: current_invoice("acme") })
+        .unwrap()
+        .invoice
+        .unwrap();
     assert_eq!((draft.number.as_str(), cents(&draft.total)), ("", bytes));
     let cost = ask!(caller, get_cost, GetCostRequest { by: "team".into() }).unwrap();
     assert_eq!((cost.rows[0].key.as_str(), cents(&cost.rows[0].amount), cost.sealed), ("shop", bytes, false));
     let status = &ask!(caller, list_budgets, ListBudgetsRequest {}).unwrap().budgets[0];
     assert_eq!((cents(&status.spent), status.reached), (bytes, 100));
     let series = "meridian_budget_reached_ratio{organisation=\"acme\",budget=\"all\"} 1";
-    wait_until("the clerk shows the budget", async || node.http("GET", "/metrics").await.contains(series)).await;
+    wait_until("the clerk shows the budget", async || node.http("GET", "/metrics").await.contains(series))
+        .await;
     assert_eq!(node.metric("meridian_usage_unpriced_organisations").await, 0);
 
     let unbilled = ask!(caller, delete_organisation, DeleteOrganisationRequest { name: "acme".into() });
@@ -166,13 +176,18 @@ async fn seals_verifies_and_credits_invoice() {
     let again = caller.seal_early(&month, "acme").await.unwrap();
     assert_eq!((again.sealed.len(), again.sealed_before), (0, vec![summary.number.clone()]));
     let (final_month, organisation) = (month.clone(), "acme".into());
-    let as_final = ask!(caller, seal_invoices, SealInvoicesRequest { final_month, organisation, early: true });
+    let as_final =
+        ask!(caller, seal_invoices, SealInvoicesRequest { final_month, organisation, early: true });
     assert_reason(as_final, Reason::MonthSealed, "a month that is sealed, and not as final");
     let invoice = invoice_by_number(&summary.number);
     let fetched =
         ask!(caller, get_invoice, GetInvoiceRequest { invoice: invoice.clone(), format: Format::Pdf.into() })
             .unwrap();
-    assert!(fetched.file.starts_with(b"%PDF") && fetched.file_name == "INV-000001.pdf", "{}", fetched.file_name);
+    assert!(
+        fetched.file.starts_with(b"%PDF") && fetched.file_name == "INV-000001.pdf",
+        "{}",
+        fetched.file_name
+    );
     let sealed = fetched.invoice.unwrap();
     assert_eq!((&sealed.digest, cents(&sealed.total)), (&summary.digest, bytes));
 
@@ -185,7 +200,8 @@ async fn seals_verifies_and_credits_invoice() {
         explained.frames.iter().map(|frame| frame.counted.parse::<i64>().unwrap()).sum::<i64>(),
         bytes
     );
-    let no_line = ask!(caller, list_line_frames, ListLineFramesRequest { invoice: invoice.clone(), line: 99 });
+    let no_line =
+        ask!(caller, list_line_frames, ListLineFramesRequest { invoice: invoice.clone(), line: 99 });
     assert_reason(no_line, Reason::BillingNotFound, "no such line");
 
     let credit = async |amount: &str| {
@@ -203,7 +219,8 @@ async fn seals_verifies_and_credits_invoice() {
     assert_reason(credit(&sealed.total).await, Reason::InvalidArgument, "more than is left");
     assert_eq!(ask!(caller, get_invoice, GetInvoiceRequest { invoice }).unwrap().credit_notes.len(), 1);
     let first = ask!(caller, list_invoices, ListInvoicesRequest { page_size: 1 }).unwrap();
-    let rest = ask!(caller, list_invoices, ListInvoicesRequest { page_token: first.next_page_token }).unwrap();
+    let rest =
+        ask!(caller, list_invoices, ListInvoicesRequest { page_token: first.next_page_token }).unwrap();
     assert_eq!([&first.invoices[0].number, &rest.invoices[0].number], ["CN-000001", "INV-000001"]);
     let reconciliation = ask!(caller, get_reconciliation, GetReconciliationRequest {}).unwrap();
     assert!(reconciliation.sums.iter().any(|sum| sum.check == "invoices"), "{reconciliation:?}");
@@ -211,11 +228,17 @@ async fn seals_verifies_and_credits_invoice() {
 
     // Prices of a sealed month cannot change, but later ones can.
     for (from, to) in [("0.01", "0.02"), ("EUR", "USD")] {
-        assert_reason(caller.put_rate_card("list", &RATE_CARD.replace(from, to)).await, Reason::MonthSealed, to);
+        assert_reason(
+            caller.put_rate_card("list", &RATE_CARD.replace(from, to)).await,
+            Reason::MonthSealed,
+            to,
+        );
     }
-    let later = caller.put_rate_card("list", &format!("{RATE_CARD}\n[[period]]\nfrom = 2999-01-01\n")).await.unwrap();
+    let later =
+        caller.put_rate_card("list", &format!("{RATE_CARD}\n[[period]]\nfrom = 2999-01-01\n")).await.unwrap();
     assert_eq!(later.rate_card.unwrap().version, 2);
-    let before = ask!(caller, list_rate_cards, ListRateCardsRequest { name: "list".into(), version: 1 }).unwrap();
+    let before =
+        ask!(caller, list_rate_cards, ListRateCardsRequest { name: "list".into(), version: 1 }).unwrap();
     assert_eq!(before.rate_cards[0].text, RATE_CARD);
     let deleted =
         ask!(caller, delete_organisation, DeleteOrganisationRequest { name: "acme".into(), force: true });
@@ -260,7 +283,8 @@ async fn does_not_seal_unmirrored_usage() {
     eu.request_stop();
     eu.wait_stopped().await;
     let frames = async || {
-        let response = ask!(caller, get_invoice, GetInvoiceRequest { invoice: current_invoice("acme") }).unwrap();
+        let response =
+            ask!(caller, get_invoice, GetInvoiceRequest { invoice: current_invoice("acme") }).unwrap();
         response.invoice.unwrap().cut.unwrap().lanes.iter().map(|lane| lane.end).sum::<u64>()
     };
     // The first increase may come from eu's last frames.
@@ -273,8 +297,10 @@ async fn does_not_seal_unmirrored_usage() {
     assert_eq!(ask!(caller, list_invoices, ListInvoicesRequest {}).unwrap().invoices, []);
 
     eu.restart().await;
-    wait_until("eu has the usage, and the month is sealed", async || caller.seal_early(&month, "acme").await.is_ok())
-        .await;
+    wait_until("eu has the usage, and the month is sealed", async || {
+        caller.seal_early(&month, "acme").await.is_ok()
+    })
+    .await;
     assert_eq!(ask!(caller, list_invoices, ListInvoicesRequest {}).unwrap().invoices.len(), 1);
 }
 
@@ -296,7 +322,10 @@ async fn owners_and_viewers_see_only_own_billing() {
     let month = finance.start_metering().await;
     finance.put_rate_card("secret", RATE_CARD).await.unwrap();
     let owners = vec!["service:boss".to_owned()];
-    finance.put_organisation(v1::Organisation { owners, ..organisation("acme", "list", &["default"]) }).await.unwrap();
+    finance
+        .put_organisation(v1::Organisation { owners, ..organisation("acme", "list", &["default"]) })
+        .await
+        .unwrap();
     finance.put_organisation(organisation("rival", "secret", &["other"])).await.unwrap();
     for quota in
         [quota("default", "", Some(5)), quota("other", "", Some(5)), quota("", "service:viewer", None)]
@@ -332,13 +361,17 @@ async fn owners_and_viewers_see_only_own_billing() {
         assert_eq!(ask!(caller, list_quotas, ListQuotasRequest {}).unwrap().quotas.len(), quotas);
     }
 
-    let checked = ask!(boss, check_invoice, CheckInvoiceRequest { invoice: invoice_by_number("INV-000001") }).unwrap();
+    let checked =
+        ask!(boss, check_invoice, CheckInvoiceRequest { invoice: invoice_by_number("INV-000001") }).unwrap();
     assert_eq!(checked.replayed_digest, checked.sealed_digest);
     // Another organisation's data gives the same error as data that does not exist.
     let denied =
         |result: Result<(), ApiError>| assert_reason(result, Reason::PermissionDenied, "another's").message;
     let get_error = async |invoice| denied(ask!(boss, get_invoice, GetInvoiceRequest { invoice }).map(drop));
-    assert_eq!(get_error(invoice_by_number("INV-000002")).await, get_error(invoice_by_number("INV-000009")).await);
+    assert_eq!(
+        get_error(invoice_by_number("INV-000002")).await,
+        get_error(invoice_by_number("INV-000009")).await
+    );
     assert_eq!(get_error(current_invoice("rival")).await, get_error(current_invoice("nobody")).await);
     let usage_of = async |tenant: &str| {
         let usage = ask!(boss, get_usage, GetUsageRequest { tenant: tenant.into() });
@@ -412,7 +445,11 @@ async fn quotas_work_without_metering_and_paginate() {
     assert_reason(caller.seal_early("2026-01", "").await, Reason::NotMetered, "a seal");
     caller.put_organisation(organisation("acme", "", &[])).await.unwrap();
     let response = ask!(caller, start_metering, StartMeteringRequest { window_ms: 1000 }).unwrap();
-    assert_eq!((response.started, response.metering.unwrap().window_ms), (false, 3_600_000), "by the organisation");
+    assert_eq!(
+        (response.started, response.metering.unwrap().window_ms),
+        (false, 3_600_000),
+        "by the organisation"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -445,7 +482,8 @@ async fn rejects_invalid_requests_with_reason() {
     }
     assert_reason(ask!(caller, put_organisation, PutOrganisationRequest {}), InvalidArgument, "none");
     let (existing, expected_version) = (Some(organisation("acme", "", &[])), Some(0));
-    let again = ask!(caller, put_organisation, PutOrganisationRequest { organisation: existing, expected_version });
+    let again =
+        ask!(caller, put_organisation, PutOrganisationRequest { organisation: existing, expected_version });
     assert_reason(again, Reason::VersionConflict, "it is there");
 
     for (quota, reason) in [
@@ -477,7 +515,8 @@ async fn rejects_invalid_requests_with_reason() {
         assert_reason(caller.put_rate_card("bad", &text).await, BadRateCard, "a card");
     }
     let card_for_region = |region: &str| format!("{RATE_CARD}region = \"{region}\"");
-    let error = assert_reason(caller.put_rate_card("bad", &card_for_region("su")).await, BadRateCard, "a region");
+    let error =
+        assert_reason(caller.put_rate_card("bad", &card_for_region("su")).await, BadRateCard, "a region");
     assert!(
         error.message.ends_with("region su, which does not exist in this cluster; use one of us"),
         "{error}"
@@ -489,7 +528,8 @@ async fn rejects_invalid_requests_with_reason() {
         PutRateCardRequest { name: "tried".into(), text: RATE_CARD.into(), dry_run: true }
     );
     assert!(dry_run.unwrap().changed);
-    let delete = async |name: &str| ask!(caller, delete_rate_card, DeleteRateCardRequest { name: name.into() });
+    let delete =
+        async |name: &str| ask!(caller, delete_rate_card, DeleteRateCardRequest { name: name.into() });
     assert_eq!(
         (delete("tried").await.unwrap().deleted, delete("long").await.unwrap().deleted),
         (false, true)

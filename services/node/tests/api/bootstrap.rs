@@ -134,7 +134,8 @@ impl Node {
     }
 
     async fn node_ids(&self) -> Vec<u32> {
-        let response = ClusterServiceClient::new(self.channel()).get_topology(v1::GetTopologyRequest {}).await;
+        let response =
+            ClusterServiceClient::new(self.channel()).get_topology(v1::GetTopologyRequest {}).await;
         response.unwrap().into_inner().nodes.iter().map(|node| node.id).collect()
     }
 
@@ -256,8 +257,10 @@ async fn waiting_founder_reports_missing_node() {
     assert!(!response.contains("127.0.0.1"), "an unauthenticated caller learns no addresses: {response}");
 
     nodes[1].start();
-    wait_until("the same client is served", async || client.get_topology(v1::GetTopologyRequest {}).await.is_ok())
-        .await;
+    wait_until("the same client is served", async || {
+        client.get_topology(v1::GetTopologyRequest {}).await.is_ok()
+    })
+    .await;
     for node in &mut nodes {
         node.stop().await;
     }

@@ -8,7 +8,9 @@ use std::time::{Duration, Instant, SystemTime};
 use hyper_util::rt::TokioIo;
 use meridian_node::config::{ClientMode, NodeConfig, Span};
 use meridian_sdk::{Client, ClientOptions, ConsumerOptions, Event, Item, PublisherOptions, TlsOptions};
-use meridian_tls::{Authority, CertificateNames, ClientTls, IssuedCertificate, Subject, TlsFiles, Validity, ServerIdentity};
+use meridian_tls::{
+    Authority, CertificateNames, ClientTls, IssuedCertificate, ServerIdentity, Subject, TlsFiles, Validity,
+};
 use meridian_wire::v1::access_service_client::AccessServiceClient;
 use meridian_wire::{Reason, v1};
 use tempfile::TempDir;
@@ -36,13 +38,18 @@ impl Certificates {
             other_authority: Authority::new("test", Validity::lasting(HOUR)).unwrap(),
         };
         let server = Subject::Server(vec!["127.0.0.1".into()]);
-        certificates.authority
+        certificates
+            .authority
             .issue(&server, Validity::lasting(HOUR))
             .unwrap()
             .write(certificates.dir.path(), "server")
             .unwrap();
         certificates.trust(&[&certificates.authority, &certificates.other_authority]);
-        fs::write(certificates.file("clients.crl"), certificates.authority.revocation_list(None, &[]).unwrap()).unwrap();
+        fs::write(
+            certificates.file("clients.crl"),
+            certificates.authority.revocation_list(None, &[]).unwrap(),
+        )
+        .unwrap();
         certificates
     }
 
@@ -76,7 +83,8 @@ impl Certificates {
     /// Client TLS settings, optionally with a client certificate.
     fn client(&self, certificate: Option<&IssuedCertificate>) -> ClientTls {
         let name = uuid::Uuid::new_v4().to_string();
-        let files = certificate.map_or_else(TlsFiles::default, |certificate| certificate.write(self.dir.path(), &name).unwrap());
+        let files = certificate
+            .map_or_else(TlsFiles::default, |certificate| certificate.write(self.dir.path(), &name).unwrap());
         let ca = self.file("server.ca");
         fs::write(&ca, self.authority.issued().certificate).unwrap();
         ClientTls::read(TlsFiles { ca: Some(ca), ..files }).unwrap()
@@ -217,7 +225,8 @@ async fn clients_survive_connection_renewal() {
     let owner = owner_admin(&node);
     owner.create_stream("orders", with_partitions(1)).await.unwrap();
     let key = create_service(&owner, "billing", &[("developer", "default/*")]).await;
-    let (_requests, responses) = subscribe(&tls_channel(&files.client(None), &node), "orders", Some(&key)).await;
+    let (_requests, responses) =
+        subscribe(&tls_channel(&files.client(None), &node), "orders", Some(&key)).await;
     let ended = tokio::spawn(final_reason(responses));
 
     let endpoint = format!("https://{}", node.config.listen.client);

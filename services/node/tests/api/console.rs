@@ -19,7 +19,7 @@ use meridian_node::config::ConsoleSection;
 use meridian_wire::{Message, framed, v1};
 use serde_json::{Value, json};
 use tonic::{Code, Status};
-use v1::subscribe_response::Response as KeyValue;
+use v1::subscribe_response::Response as Delivered;
 use v1::subscribe_start::Format;
 
 use crate::access::*;
@@ -50,7 +50,13 @@ impl Browser {
         other
     }
 
-    async fn send(&self, method: Method, path: &str, content_type: &str, body: impl Into<Body>) -> Response<Body> {
+    async fn send(
+        &self,
+        method: Method,
+        path: &str,
+        content_type: &str,
+        body: impl Into<Body>,
+    ) -> Response<Body> {
         let mut request = Request::builder().method(method).uri(format!("http://{}{path}", self.address));
         for (name, value) in &self.headers {
             request = request.header(name, value);
@@ -136,10 +142,15 @@ impl GrpcWebStream {
                 if rest.len() >= length {
                     let (flag, message) = (prefix[0], Bytes::copy_from_slice(&rest[..length]));
                     self.received.drain(..5 + length);
-                    return if flag == 0 { Ok(Some(T::decode(message).unwrap())) } else { parse_trailers(&message) };
+                    return if flag == 0 {
+                        Ok(Some(T::decode(message).unwrap()))
+                    } else {
+                        parse_trailers(&message)
+                    };
                 }
             }
-            let part = tokio::time::timeout(TEST_TIMEOUT, self.body.next()).await.expect("a response in time");
+            let part =
+                tokio::time::timeout(TEST_TIMEOUT, self.body.next()).await.expect("a response in time");
             self.received.extend_from_slice(&part.expect("the response ends with a status").unwrap());
         }
     }
@@ -154,7 +165,11 @@ fn parse_trailers<T>(trailers: &[u8]) -> Result<Option<T>, Status> {
 }
 
 fn create_request(stream: &str) -> v1::CreateStreamRequest {
-    v1::CreateStreamRequest { stream: Some(stream_ref(stream)), settings: Some(with_partitions(1)), timeout_ms: 0 }
+    v1::CreateStreamRequest {
+        stream: Some(stream_ref(stream)),
+        settings: Some(with_partitions(1)),
+        timeout_ms: 0,
+    }
 }
 
 const CREATE_PATH: &str = "/meridian.v1.StreamService/CreateStream";
@@ -211,11 +226,16 @@ async fn rejects_cross_site_calls_without_auth() {
     let created: v1::CreateStreamResponse = browser.call(CREATE_PATH, &create_request("own")).await.unwrap();
     assert!(created.created);
     // Calls through a proxy are allowed if its host is configured, or if the browser marks them as same-origin.
-    let proxied = browser.with_header(HOST, "console.example.com").with_header(ORIGIN, "https://console.example.com");
+    let proxied =
+        browser.with_header(HOST, "console.example.com").with_header(ORIGIN, "https://console.example.com");
     assert_eq!(proxied.who_am_i().await, Ok(String::new()));
     let site = HeaderName::from_static("sec-fetch-site");
     assert_eq!(
-        browser.with_header(ORIGIN, "https://proxied.example").with_header(site.clone(), "same-origin").who_am_i().await,
+        browser
+            .with_header(ORIGIN, "https://proxied.example")
+            .with_header(site.clone(), "same-origin")
+            .who_am_i()
+            .await,
         Ok(String::new())
     );
 
@@ -230,7 +250,10 @@ async fn rejects_cross_site_calls_without_auth() {
             .with_header(HOST, format!("evil.example:{port}"))
             .with_header(ORIGIN, format!("http://evil.example:{port}")),
     ] {
-        let error = foreign.call::<v1::CreateStreamResponse>(CREATE_PATH, &create_request("foreign")).await.unwrap_err();
+        let error = foreign
+            .call::<v1::CreateStreamResponse>(CREATE_PATH, &create_request("foreign"))
+            .await
+            .unwrap_err();
         assert_eq!(error.code(), Code::PermissionDenied, "{:?}: {error:?}", foreign.headers);
         assert_eq!(foreign.get("/session").await.0, StatusCode::FORBIDDEN);
     }
@@ -285,7 +308,8 @@ async fn session_has_key_permissions_and_ends_on_revocation() {
     let streams: v1::ListStreamsResponse =
         billing.call("/meridian.v1.StreamService/ListStreams", &list).await.unwrap();
     assert_eq!((streams.total, streams.streams.len()), (1, 1), "only what it may see");
-    let deleted = v1::DeleteStreamRequest { stream: Some(stream_ref("secrets")), timeout_ms: 0, stream_id: 0 };
+    let deleted =
+        v1::DeleteStreamRequest { stream: Some(stream_ref("secrets")), timeout_ms: 0, stream_id: 0 };
     let delete = "/meridian.v1.StreamService/DeleteStream";
     let denied = billing.call::<v1::DeleteStreamResponse>(delete, &deleted).await.unwrap_err();
     assert_eq!(denied.code(), Code::PermissionDenied);
@@ -332,8 +356,9 @@ async fn exposed_console_serves_pages_and_requires_login() {
         config.listen.admin.set_ip(Ipv4Addr::LOCALHOST.to_ipv6_mapped().into());
     })
     .await;
-    let browser =
-        Browser::new(&node).with_header(HOST, "eu-1.example:7601").with_header(ORIGIN, "https://eu-1.example:7601");
+    let browser = Browser::new(&node)
+        .with_header(HOST, "eu-1.example:7601")
+        .with_header(ORIGIN, "https://eu-1.example:7601");
     assert_eq!(browser.get("/").await.0, StatusCode::OK);
     assert_eq!(browser.get("/metrics").await.0, StatusCode::UNAUTHORIZED);
     assert_eq!(browser.who_am_i().await, Err(Code::Unauthenticated));
@@ -376,18 +401,21 @@ async fn slow_browser_gets_backpressure_and_all_events() {
         std::mem::replace(&mut last_sent, sent) == sent && sent > 0
     })
     .await;
-    assert!(last_sent < EVENTS as u64 / 2, "{last_sent} of {EVENTS} events are on their way to who takes none");
+    assert!(
+        last_sent < EVENTS as u64 / 2,
+        "{last_sent} of {EVENTS} events are on their way to who takes none"
+    );
 
     let mut next = 0;
     while next < EVENTS as u64 {
         match reading.next::<v1::SubscribeResponse>().await.unwrap().unwrap().response.unwrap() {
-            Given::Events(events) => {
+            Delivered::Events(events) => {
                 for event in events.events {
                     assert_eq!((event.offset, event.value.unwrap().len()), (next, EVENT_BYTES));
                     next += 1;
                 }
             }
-            Given::Mark(_) => {}
+            Delivered::Mark(_) => {}
             other => panic!("{other:?}"),
         }
     }

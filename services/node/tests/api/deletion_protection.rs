@@ -20,7 +20,8 @@ fn groups(node: &TestNode) -> GroupServiceClient<Channel> {
 async fn create_group(node: &TestNode, stream: &str, scope: v1::GroupScope) {
     let (stream, scope) = (Some(stream_ref(stream)), scope.into());
     let request = v1::CreateGroupRequest { stream, group: GROUP.into(), scope, ..Default::default() };
-    wait_until("the group is created", async || groups(node).create_group(request.clone()).await.is_ok()).await;
+    wait_until("the group is created", async || groups(node).create_group(request.clone()).await.is_ok())
+        .await;
 }
 
 /// Returns whether the setting changed.
@@ -51,7 +52,8 @@ async fn protection_survives_update_reset_and_restart() {
     let mut node = TestNode::start().await;
     node.create_stream("a", 1).await;
     node.create_stream("other", 1).await;
-    let put = v1::PutQueueRequest { stream: Some(stream_ref("a")), group: GROUP.into(), ..Default::default() };
+    let put =
+        v1::PutQueueRequest { stream: Some(stream_ref("a")), group: GROUP.into(), ..Default::default() };
     let mut queues = QueueServiceClient::new(node.channel.clone());
     queues.put_queue(put.clone()).await.unwrap();
     assert!(set_protection(&node, "a", Some(true)).await);

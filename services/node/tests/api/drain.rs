@@ -29,7 +29,8 @@ async fn drain_completes_in_flight_and_rejects_new_requests() {
     let active_publishers = Arc::new(AtomicUsize::new(0));
     let mut publishers = Vec::new();
     for number in 0..PUBLISHERS {
-        let (channel, stopping, active_publishers) = (node.connect(), stopping.clone(), active_publishers.clone());
+        let (channel, stopping, active_publishers) =
+            (node.connect(), stopping.clone(), active_publishers.clone());
         publishers.push(tokio::spawn(async move {
             let mut acknowledged = Vec::new();
             let mut client = events(channel);
@@ -91,7 +92,8 @@ async fn drain_completes_in_flight_and_rejects_new_requests() {
         }
     });
     // A subscriber.
-    let start = v1::SubscribeStart { stream: Some(stream_ref("a")), credit_bytes: 1 << 30, ..Default::default() };
+    let start =
+        v1::SubscribeStart { stream: Some(stream_ref("a")), credit_bytes: 1 << 30, ..Default::default() };
     let start = v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Start(start)) };
     let outgoing = tokio_stream::StreamExt::chain(
         tokio_stream::once(start),
@@ -109,7 +111,8 @@ async fn drain_completes_in_flight_and_rejects_new_requests() {
     });
 
     wait_until("every publisher is under way", async || {
-        active_publishers.load(Ordering::SeqCst) == PUBLISHERS as usize && published.load(Ordering::SeqCst) > 10
+        active_publishers.load(Ordering::SeqCst) == PUBLISHERS as usize
+            && published.load(Ordering::SeqCst) > 10
     })
     .await;
     stopping.store(true, Ordering::SeqCst);

@@ -13,7 +13,11 @@ fn two_regions() -> Option<v1::Durability> {
 }
 
 fn durable_publish(stream: &str, deadline_ms: u64) -> v1::PublishRequest {
-    v1::PublishRequest { durability: two_regions(), deadline_ms, ..publish_request(stream, vec![value_event("x")]) }
+    v1::PublishRequest {
+        durability: two_regions(),
+        deadline_ms,
+        ..publish_request(stream, vec![value_event("x")])
+    }
 }
 
 fn first_position(results: &[v1::EventResult]) -> v1::Position {
@@ -52,14 +56,24 @@ async fn publish_waits_for_requested_regions() {
         deadline_ms,
         ..batch_request("a", 0, batch_of(&["y"], None))
     };
-    assert_eq!(stored_in(&us.publish_batch(batch(LONG_DEADLINE_MS)).await.unwrap().first.unwrap()), (vec!["us", "eu"], 0));
+    assert_eq!(
+        stored_in(&us.publish_batch(batch(LONG_DEADLINE_MS)).await.unwrap().first.unwrap()),
+        (vec!["us", "eu"], 0)
+    );
 
     let plain = first_position(&us.publish(publish_request("a", vec![value_event("z")])).await.unwrap());
     let durable = await_durable(&us, &plain, LONG_DEADLINE_MS).await.unwrap();
-    assert_eq!((stored_in(&durable), durable.offset, durable.hlc), ((vec!["us", "eu"], 0), plain.offset, plain.hlc));
+    assert_eq!(
+        (stored_in(&durable), durable.offset, durable.hlc),
+        ((vec!["us", "eu"], 0), plain.offset, plain.hlc)
+    );
     let wrong_region = await_durable(&eu, &plain, LONG_DEADLINE_MS).await.unwrap_err();
-    assert!(wrong_region.reason == InvalidArgument && wrong_region.message.contains("in region us"), "{wrong_region}");
-    let unknown_offset = await_durable(&us, &v1::Position { offset: 99, ..plain }, SHORT_DEADLINE_MS).await.unwrap_err();
+    assert!(
+        wrong_region.reason == InvalidArgument && wrong_region.message.contains("in region us"),
+        "{wrong_region}"
+    );
+    let unknown_offset =
+        await_durable(&us, &v1::Position { offset: 99, ..plain }, SHORT_DEADLINE_MS).await.unwrap_err();
     assert_eq!(unknown_offset.reason, InvalidArgument, "{unknown_offset}");
 
     eu.request_stop();

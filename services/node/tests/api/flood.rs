@@ -86,7 +86,9 @@ async fn unfinished_publish_releases_its_budget() {
     node.create_stream(STREAM, 1).await;
     let publish = publish_request(STREAM, vec![value_event(&"x".repeat(MIB - 1000))]);
     let responses = futures::future::join_all((0..8).map(|_| raw_call(&node, "Publish", [framed(&publish)])));
-    let all_received = wait_until("all have come", async || node.metric(REQUEST_BYTES_METRIC).await > 8 * (MIB as u64 - 1000));
+    let all_received = wait_until("all have come", async || {
+        node.metric(REQUEST_BYTES_METRIC).await > 8 * (MIB as u64 - 1000)
+    });
     let (responses, ()) = tokio::join!(responses, all_received);
     for response in responses {
         let status = Status::from_header_map(response.headers()).expect("a refusal");
@@ -173,7 +175,8 @@ async fn accepts_many_small_batches_on_one_connection() {
     let mut response_count = 0;
     while response_count <= BATCHES {
         let frame = std::future::poll_fn(|context| Pin::new(responses.body_mut()).poll_frame(context)).await;
-        bytes.extend_from_slice(&frame.expect("the response continues").unwrap().into_data().expect("no end"));
+        bytes
+            .extend_from_slice(&frame.expect("the response continues").unwrap().into_data().expect("no end"));
         while let Some((head, rest)) = bytes.split_first_chunk::<5>()
             && let len = u32::from_be_bytes([head[1], head[2], head[3], head[4]]) as usize
             && rest.len() >= len
@@ -207,8 +210,11 @@ async fn full_budget_blocks_only_publishers() {
             .await
             .unwrap();
         loop {
-            let response =
-                responses.message().await.expect("the subscription continues").expect("the subscription stays open");
+            let response = responses
+                .message()
+                .await
+                .expect("the subscription continues")
+                .expect("the subscription stays open");
             if let Some(v1::subscribe_response::Response::Batch(_)) = response.response {
                 break;
             }

@@ -52,7 +52,10 @@ async fn forwards_call_to_named_node() {
     assert_eq!((local.get_ref().node, responding_node(local.metadata())), (1, "1"));
     for (target, region) in [("1", "us"), ("2", "eu")] {
         let response = us.get_topology(request_for_node(target, v1::GetTopologyRequest {})).await.unwrap();
-        assert_eq!((response.get_ref().region.as_str(), responding_node(response.metadata())), (region, target));
+        assert_eq!(
+            (response.get_ref().region.as_str(), responding_node(response.metadata())),
+            (region, target)
+        );
     }
     // Errors come from the target node, with their reason intact.
     let lanes = v1::ListLanesRequest { stream: Some(stream_ref("nothing")) };
@@ -129,7 +132,9 @@ async fn both_nodes_report_unreachable_address() {
             topology.into_inner().nodes.swap_remove(subject).unreached
         };
         wait_until("it is known", async || !unreached().await.is_empty()).await;
-        let [unreached] = &unreached().await[..] else { panic!("only the client address should be unreachable") };
+        let [unreached] = &unreached().await[..] else {
+            panic!("only the client address should be unreachable")
+        };
         assert_eq!(unreached.address, nodes[node].config.cluster.nodes[subject].client);
         assert!(unreached.why.contains("refused"), "{}", unreached.why);
         let metric = format!("meridian_unreached_addresses{{node=\"{}\",listener=\"client\"}}", subject + 1);

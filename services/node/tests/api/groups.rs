@@ -36,15 +36,23 @@ fn join_request(member: &str) -> v1::HeartbeatRequest {
 
 /// The heartbeat that a member sends after `response`.
 fn next_heartbeat(member: &str, response: &v1::HeartbeatResponse) -> v1::HeartbeatRequest {
-    v1::HeartbeatRequest { generation: response.generation, holds: held_partitions(response), ..join_request(member) }
+    v1::HeartbeatRequest {
+        generation: response.generation,
+        holds: held_partitions(response),
+        ..join_request(member)
+    }
 }
 
 fn held_partitions(response: &v1::HeartbeatResponse) -> Vec<v1::HeldPartition> {
-    let to_held = |row: &v1::AssignedPartition| v1::HeldPartition { partition: row.partition, epoch: row.epoch };
+    let to_held =
+        |row: &v1::AssignedPartition| v1::HeldPartition { partition: row.partition, epoch: row.epoch };
     response.partitions.iter().map(to_held).collect()
 }
 
-async fn heartbeat(node: &TestNode, request: v1::HeartbeatRequest) -> Result<v1::HeartbeatResponse, ApiError> {
+async fn heartbeat(
+    node: &TestNode,
+    request: v1::HeartbeatRequest,
+) -> Result<v1::HeartbeatResponse, ApiError> {
     groups(node).heartbeat(request).await.map(Response::into_inner).map_err(api_error)
 }
 
@@ -91,7 +99,8 @@ async fn delete(node: &TestNode) -> Result<(), ApiError> {
 /// Waits until the stream's groups match `rows`, each formatted as "name active-region member-count".
 async fn wait_for_groups(node: &TestNode, rows: &[&str]) {
     wait_until(&format!("the groups are {rows:?}"), async || {
-        let request = v1::ListGroupsRequest { stream: Some(stream_ref("a")), ..v1::ListGroupsRequest::default() };
+        let request =
+            v1::ListGroupsRequest { stream: Some(stream_ref("a")), ..v1::ListGroupsRequest::default() };
         let listed = groups(node).list_groups(request).await.unwrap().into_inner().groups;
         let row = |row: &v1::GroupSummary| format!("{} {} {}", row.group, row.active_region, row.members);
         listed.iter().map(row).collect::<Vec<_>>() == rows
@@ -105,7 +114,10 @@ async fn late_heartbeat_does_not_rejoin_member() {
     let stream = node.create_stream("a", 2).await.id;
     let joined = heartbeat(&node, join_request("m")).await.unwrap();
     assert_eq!(joined.partitions.len(), 2);
-    assert_eq!(commit(&node, "m", &held_partitions(&joined), &cursor_after_first(stream, 1)).await.unwrap(), [0; 0]);
+    assert_eq!(
+        commit(&node, "m", &held_partitions(&joined), &cursor_after_first(stream, 1)).await.unwrap(),
+        [0; 0]
+    );
     assert_reason(delete(&node).await, GroupInUse, "it has a member");
 
     let late = next_heartbeat("m", &joined);
@@ -134,11 +146,19 @@ async fn rejects_invalid_foreign_and_stale_requests() {
         |from| v1::HeartbeatRequest { start: Some(v1::GroupStart { from: Some(from) }), ..join_request("n") };
     let global = v1::GroupScope::Global.into();
     for (case, reason, invalid_request) in [
-        ("no stream", StreamNotFound, v1::HeartbeatRequest { stream: Some(stream_ref("c")), ..join_request("n") }),
+        (
+            "no stream",
+            StreamNotFound,
+            v1::HeartbeatRequest { stream: Some(stream_ref("c")), ..join_request("n") },
+        ),
         ("no name", BadName, v1::HeartbeatRequest { group: "a/b".into(), ..join_request("n") }),
         ("no member", InvalidArgument, join_request("")),
         ("a long host", InvalidArgument, v1::HeartbeatRequest { host: "x".repeat(256), ..join_request("n") }),
-        ("a short session", InvalidArgument, v1::HeartbeatRequest { session_timeout_ms: 999, ..join_request("n") }),
+        (
+            "a short session",
+            InvalidArgument,
+            v1::HeartbeatRequest { session_timeout_ms: 999, ..join_request("n") },
+        ),
         ("another scope", InvalidArgument, v1::HeartbeatRequest { scope: global, ..join_request("n") }),
         ("another stream's cursor", BadCursor, join_from(foreign())),
         ("no cursor", BadCursor, join_from(From::Cursor(vec![1, 2, 3].into()))),
@@ -194,12 +214,12 @@ async fn commit_stores_note_and_may_rewind() {
             notes: vec![v1::LaneNote { lane: Some(lane.into()), note: note.into() }],
         }
     };
-    let send_commit = async |request: v1::CommitRequest| groups(&node).commit(request).await.map_err(api_error);
+    let send_commit =
+        async |request: v1::CommitRequest| groups(&node).commit(request).await.map_err(api_error);
     let committed = async || {
         let request = v1::GetGroupRequest { stream: Some(stream_ref("a")), group: GROUP.into() };
         let group = groups(&node).get_group(request).await.unwrap().into_inner().group.unwrap();
-        let row =
-            |row: v1::CommittedLane| (row.lane.unwrap(), row.next, row.note, row.committed_ms > 0);
+        let row = |row: v1::CommittedLane| (row.lane.unwrap(), row.next, row.note, row.committed_ms > 0);
         group.committed.into_iter().map(row).collect::<Vec<_>>()
     };
     assert!(committed().await.is_empty());
@@ -210,7 +230,11 @@ async fn commit_stores_note_and_may_rewind() {
     assert_eq!(committed().await, expected(0, "again"), "at the start, and that was committed");
     assert_reason(send_commit(commit_with_note(1, &"x".repeat(4097))).await, InvalidArgument, "a long note");
     let memberless_commit = || v1::CommitRequest { member: String::new(), ..commit_with_note(3, "") };
-    assert_eq!(send_commit(memberless_commit()).await.unwrap().into_inner().lost, [0, 1], "the group has a member");
+    assert_eq!(
+        send_commit(memberless_commit()).await.unwrap().into_inner().lost,
+        [0, 1],
+        "the group has a member"
+    );
     assert_eq!(committed().await, expected(0, "again"));
     heartbeat(&node, v1::HeartbeatRequest { leaves: true, ..next_heartbeat("m", &joined) }).await.unwrap();
     assert_eq!(send_commit(memberless_commit()).await.unwrap().into_inner().lost, [0; 0]);
@@ -222,7 +246,10 @@ async fn group_survives_partition_increase_and_resets_on_recreation() {
     let node = TestNode::start().await;
     let old = node.create_stream("a", 2).await.id;
     let joined = heartbeat(&node, join_request("m")).await.unwrap();
-    assert_eq!(commit(&node, "m", &held_partitions(&joined), &cursor_after_first(old, 1)).await.unwrap(), [0; 0]);
+    assert_eq!(
+        commit(&node, "m", &held_partitions(&joined), &cursor_after_first(old, 1)).await.unwrap(),
+        [0; 0]
+    );
     increase_partitions(&node, "a", 5).await;
     let grown = heartbeat(&node, next_heartbeat("m", &joined)).await.unwrap();
     assert_eq!((grown.partitions.len(), grown.stream_partitions), (5, 5));
@@ -231,7 +258,11 @@ async fn group_survives_partition_increase_and_resets_on_recreation() {
 
     let request = v1::DeleteStreamRequest { stream: Some(stream_ref("a")), timeout_ms: 0, stream_id: 0 };
     node.streams().delete_stream(request).await.unwrap();
-    assert_reason(heartbeat(&node, next_heartbeat("m", &grown)).await, StreamNotFound, "deleted, and not made again");
+    assert_reason(
+        heartbeat(&node, next_heartbeat("m", &grown)).await,
+        StreamNotFound,
+        "deleted, and not made again",
+    );
     let new = node.create_stream("a", 1).await.id;
     let lost = commit(&node, "m", &held_partitions(&grown), &cursor_after_first(old, 1)).await.unwrap();
     assert_eq!(lost, [0, 1, 2, 3, 4], "its member has not heard of it yet");
@@ -339,7 +370,10 @@ async fn promoted_group_fails_over_without_skipping() {
     let stream = us.create_stream("a", 2).await.id;
     assert_reason(set_scope(&us, v1::GroupScope::Global).await, GroupNotFound, "no such group");
     let joined = heartbeat(&us, join_request("m")).await.unwrap();
-    assert_eq!(commit(&us, "m", &held_partitions(&joined), &cursor_after_first(stream, 1)).await.unwrap(), [0; 0]);
+    assert_eq!(
+        commit(&us, "m", &held_partitions(&joined), &cursor_after_first(stream, 1)).await.unwrap(),
+        [0; 0]
+    );
 
     // eu's own group gets a higher term than the one in us.
     let create =
@@ -395,7 +429,10 @@ async fn only_members_of_global_groups_fail_over_to_another_region() {
     }
     let list_us = v1::ListGroupsRequest { region: "us".into(), ..Default::default() };
     wait_until("eu has mirrored both groups", async || {
-        groups(&eu).list_groups(list_us.clone()).await.is_ok_and(|response| response.into_inner().groups.len() == 2)
+        groups(&eu)
+            .list_groups(list_us.clone())
+            .await
+            .is_ok_and(|response| response.into_inner().groups.len() == 2)
     })
     .await;
     let _global = connect(TEST_TIMEOUT).group_consumer("a", "mails", GroupOptions::default()).await.unwrap();
@@ -437,7 +474,11 @@ async fn groups_and_queues_keep_their_settings_when_their_stream_is_recreated() 
     node.publish_values("a", 0, &["before the member is back"]).await;
 
     let rejoined = heartbeat(&node, from_the_end(next_heartbeat("m", &joined))).await.unwrap();
-    assert_eq!(Cursor::from_bytes(&rejoined.cursor).unwrap(), Cursor::start(StreamId(new)), "nothing is skipped");
+    assert_eq!(
+        Cursor::from_bytes(&rejoined.cursor).unwrap(),
+        Cursor::start(StreamId(new)),
+        "nothing is skipped"
+    );
     assert_eq!(describe(&node, GROUP).await.scope(), v1::GroupScope::Global);
     let receive =
         v1::ReceiveRequest { stream: Some(stream_ref("a")), group: "mails".into(), ..Default::default() };
@@ -485,8 +526,15 @@ async fn same_instance_id_fences_previous_member() {
     let old = heartbeat(&node, with_instance(join_request("old"))).await.unwrap();
     let new = heartbeat(&node, with_instance(join_request("new"))).await.unwrap();
     assert_eq!(new.partitions.len(), 2, "at once");
-    assert_eq!(commit(&node, "old", &held_partitions(&old), &cursor_after_first(stream, 1)).await.unwrap(), [0, 1]);
-    assert_reason(heartbeat(&node, with_instance(next_heartbeat("old", &old))).await, GroupMemberFenced, "it was replaced");
+    assert_eq!(
+        commit(&node, "old", &held_partitions(&old), &cursor_after_first(stream, 1)).await.unwrap(),
+        [0, 1]
+    );
+    assert_reason(
+        heartbeat(&node, with_instance(next_heartbeat("old", &old))).await,
+        GroupMemberFenced,
+        "it was replaced",
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

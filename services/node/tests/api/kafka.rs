@@ -18,8 +18,8 @@ use meridian_sdk::{Client, ClientOptions};
 use meridian_types::Timestamp;
 use meridian_wire::{Reason, v1};
 
-use crate::mirror_retention::{wait_for_range, fast_retention};
 use crate::kafka_client::{KafkaClient, topic, with_kafka};
+use crate::mirror_retention::{fast_retention, wait_for_range};
 use crate::support::*;
 
 const EARLIEST: i64 = -2;
@@ -121,8 +121,9 @@ async fn gap_is_fetched_remotely_or_reported() {
 
     // Wait for physical deletion, because mirrors can briefly still read expired events from disk and memory.
     let dir = us.config.file.parent().unwrap().to_owned();
-    let search =
-        || Command::new("grep").args(["-rqsF", "--include=*.rounds", MISSED_VALUE]).arg(&dir).status().unwrap();
+    let search = || {
+        Command::new("grep").args(["-rqsF", "--include=*.rounds", MISSED_VALUE]).arg(&dir).status().unwrap()
+    };
     wait_until("us has removed them from its disk", async || search().code() == Some(1)).await;
     stop(&mut us).await;
     us.restart().await;
@@ -200,7 +201,8 @@ async fn allows_long_transaction_and_describes_producer() {
 
     let describe = async |client: &mut KafkaClient| {
         let topic_request = TopicRequest::default().with_name(topic("a")).with_partition_indexes(vec![0]);
-        let response = client.call(0, DescribeProducersRequest::default().with_topics(vec![topic_request])).await;
+        let response =
+            client.call(0, DescribeProducersRequest::default().with_topics(vec![topic_request])).await;
         let producers = response.topics[0].partitions[0].active_producers.iter();
         producers
             .map(|state| (state.producer_id, state.last_sequence, state.current_txn_start_offset))
@@ -209,7 +211,8 @@ async fn allows_long_transaction_and_describes_producer() {
     assert_eq!(describe(&mut client).await, [(producer, 1, 1)]);
     let end = EndTxnRequest::default().with_transactional_id(id).with_producer_id(producer);
     assert_eq!(client.call(3, end.with_producer_epoch(epoch).with_committed(true)).await.error_code, 0);
-    wait_until("the transaction has ended", async || describe(&mut client).await == [(producer, 1, -1)]).await;
+    wait_until("the transaction has ended", async || describe(&mut client).await == [(producer, 1, -1)])
+        .await;
     assert_eq!(client.offset_at("a", MAX_TIMESTAMP).await, 0, "the marker is no event");
 }
 

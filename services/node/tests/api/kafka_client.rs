@@ -15,7 +15,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::support::{TestNode, TEST_TIMEOUT};
+use crate::support::{TEST_TIMEOUT, TestNode};
 
 const PRODUCE_VERSION: i16 = 9;
 
@@ -110,7 +110,8 @@ impl KafkaClient {
     /// The offset at a timestamp, or at one of ListOffsets' special values.
     pub async fn offset_at(&mut self, name: &'static str, timestamp: i64) -> i64 {
         let partition = ListOffsetsPartition::default().with_timestamp(timestamp);
-        let topic_request = ListOffsetsTopic::default().with_name(topic(name)).with_partitions(vec![partition]);
+        let topic_request =
+            ListOffsetsTopic::default().with_name(topic(name)).with_partitions(vec![partition]);
         let response = self.call(7, ListOffsetsRequest::default().with_topics(vec![topic_request])).await;
         let partition = &response.topics[0].partitions[0];
         assert_eq!(partition.error_code, 0);

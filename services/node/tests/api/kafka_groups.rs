@@ -17,7 +17,7 @@ use meridian_access::{AUDIT_STREAM, AuditEvent, AuditStage};
 use meridian_sdk::{Client, ClientOptions, ConsumerOptions, Item};
 use meridian_types::TenantName;
 
-use crate::access::{with_partitions, owner_admin, read_owner_key, create_service};
+use crate::access::{create_service, owner_admin, read_owner_key, with_partitions};
 use crate::kafka_client::{KafkaClient, topic, with_kafka};
 use crate::support::*;
 
@@ -107,8 +107,10 @@ async fn same_group_id_is_isolated_unless_stream_is_shared() {
     let mut successor = connect_as_service(&node, "invoices-v2", "default/orders@app").await;
     let joining = tokio::spawn(async move { join(&mut successor, "orders").await });
     let rebalance = ResponseError::RebalanceInProgress.code();
-    wait_until("it joins the group of its stream", async || heartbeat(&mut invoices, &second).await == rebalance)
-        .await;
+    wait_until("it joins the group of its stream", async || {
+        heartbeat(&mut invoices, &second).await == rebalance
+    })
+    .await;
     assert_eq!(heartbeat(&mut search, &first).await, 0);
     joining.abort();
 }
@@ -208,7 +210,8 @@ async fn member_that_left_is_not_restored() {
     let mut node = start().await;
     let mut client = connect(&node, &read_owner_key(&node)).await;
     let joined = join(&mut client, "orders").await;
-    let leave = LeaveGroupRequest::default().with_group_id(app_group()).with_member_id(joined.member_id.clone());
+    let leave =
+        LeaveGroupRequest::default().with_group_id(app_group()).with_member_id(joined.member_id.clone());
     assert_eq!(client.call(2, leave).await.error_code, 0);
     drop(client);
 

@@ -40,13 +40,16 @@ impl Reader {
             ..v1::SubscribeStart::default()
         };
         let mut reader = Self(node.events().read(start).await.unwrap().into_inner());
-        let Ok(Response::Started(started)) = reader.next().await else { panic!("the first response must be `Started`") };
+        let Ok(Response::Started(started)) = reader.next().await else {
+            panic!("the first response must be `Started`")
+        };
         assert!(started.latest_by_key, "it says that it does so");
         reader
     }
 
     async fn next(&mut self) -> Result<Response, ApiError> {
-        let response = tokio::time::timeout(TEST_TIMEOUT, self.0.message()).await.expect("a response in time");
+        let response =
+            tokio::time::timeout(TEST_TIMEOUT, self.0.message()).await.expect("a response in time");
         response.map(|response| response.expect("the stream stays open").response.unwrap()).map_err(api_error)
     }
 
@@ -147,7 +150,8 @@ async fn reports_gap_when_trim_may_drop_tombstone() {
         let lane = Lane::try_from(&extent.lane.unwrap()).unwrap();
         let mut before = Cursor::start(lane.stream);
         before.set(lane.origin, lane.partition, Offset(1));
-        let request = v1::TrimStreamRequest { stream: Some(stream_ref("a")), before: before.to_bytes().into() };
+        let request =
+            v1::TrimStreamRequest { stream: Some(stream_ref("a")), before: before.to_bytes().into() };
         us.streams().trim_stream(request).await.unwrap();
         let is_trimmed = async || lanes().await.iter().any(|lane| (lane.start, lane.end) == (1, lane_end));
         wait_until("the event is gone", is_trimmed).await;

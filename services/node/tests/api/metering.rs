@@ -10,7 +10,7 @@ use meridian_wire::v1::subscribe_response::Response;
 use meridian_wire::v1::usage_frame::Frame;
 use meridian_wire::{Message as _, Reason, v1};
 
-use crate::access::{self, with_partitions, owner_admin, read_owner_key, create_service, with_key};
+use crate::access::{self, create_service, owner_admin, read_owner_key, with_key, with_partitions};
 use crate::subscribe::{AMPLE_CREDIT, Reader, earliest};
 use crate::support::*;
 
@@ -58,13 +58,18 @@ async fn stored_bytes(admin: &Admin, stream: &str) -> u64 {
 
 /// Reads a stream from the start and returns the number of bytes received.
 async fn read_all(node: &TestNode, stream: &str) -> u64 {
-    let (batches, _) = Reader::open(node, stream, earliest(), AMPLE_CREDIT).await.read_until_caught_up().await;
+    let (batches, _) =
+        Reader::open(node, stream, earliest(), AMPLE_CREDIT).await.read_until_caught_up().await;
     batches.iter().map(|batch| batch.batch.len() as u64).sum()
 }
 
 async fn assert_no_alarm(admin: &Admin) {
     let reconciliation = admin.reconciliation("").await.unwrap();
-    assert!(!reconciliation.sums.is_empty() && reconciliation.differences.iter().all(|difference| !difference.alarm), "{reconciliation:#?}");
+    assert!(
+        !reconciliation.sums.is_empty()
+            && reconciliation.differences.iter().all(|difference| !difference.alarm),
+        "{reconciliation:#?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -75,7 +80,10 @@ async fn ingress_excludes_old_events_and_retries() {
     node.publish_values("old", 0, &["before", "metering"]).await;
     let before = stored_bytes(&admin, "old").await;
     let usage_error = admin.usage(Default::default()).await.unwrap_err();
-    assert!(matches!(&usage_error, SdkError::Refused(error) if error.reason == Reason::NotMetered), "{usage_error}");
+    assert!(
+        matches!(&usage_error, SdkError::Refused(error) if error.reason == Reason::NotMetered),
+        "{usage_error}"
+    );
     start_metering(&admin).await;
     assert_eq!(total_usage(&admin, "old", "ingress").await, 0);
 
@@ -85,7 +93,10 @@ async fn ingress_excludes_old_events_and_retries() {
     node.create_stream("new", 1).await;
     let batch = batch_of(&["one", "two"], Some((node.init_producer().await, 0, 0)));
     for is_retry in [false, true, true] {
-        assert_eq!(node.publish_batch(batch_request("new", 0, batch.clone())).await.unwrap().duplicate, is_retry);
+        assert_eq!(
+            node.publish_batch(batch_request("new", 0, batch.clone())).await.unwrap().duplicate,
+            is_retry
+        );
     }
     wait_until_sealed(&admin).await;
     assert_eq!(total_usage(&admin, "old", "ingress").await, stored_bytes(&admin, "old").await - before);
@@ -151,7 +162,8 @@ async fn bills_short_lived_stream_until_deletion() {
         assert_eq!(usage_by(admin, "brief", "ingress", "region").await, expected("us"));
         assert_eq!(usage_by(admin, "brief", "transfer", "region").await, expected("eu"));
     }
-    let storage_usage = async || (total_usage(&us, "brief", "storage").await, total_usage(&us, "brief", "streams").await);
+    let storage_usage =
+        async || (total_usage(&us, "brief", "storage").await, total_usage(&us, "brief", "streams").await);
     let at_deletion = storage_usage().await;
     wait_until_sealed(&us).await;
     assert_eq!(storage_usage().await, at_deletion);
@@ -213,8 +225,12 @@ async fn restart_neither_loses_nor_duplicates_usage() {
 async fn first_reading_time(node: &TestNode, bytes: u64) -> Option<u64> {
     let stream =
         Some(v1::StreamRef { tenant: "system".into(), stream: meridian_access::USAGE_STREAM.into() });
-    let start =
-        v1::SubscribeStart { stream, from: Some(earliest()), credit_bytes: AMPLE_CREDIT, ..Default::default() };
+    let start = v1::SubscribeStart {
+        stream,
+        from: Some(earliest()),
+        credit_bytes: AMPLE_CREDIT,
+        ..Default::default()
+    };
     let (batches, _) = Reader::start(node, start).await.read_until_caught_up().await;
     let records =
         |batch: v1::Batch| meridian_batch::decode(batch.batch, &meridian_batch::Limits::DEFAULT).unwrap();
@@ -230,7 +246,8 @@ async fn first_reading_time(node: &TestNode, bytes: u64) -> Option<u64> {
 async fn takes_final_reading_before_stopping() {
     let mut node = TestNode::start_mid_month(|_| {}).await;
     let admin = admin(&node);
-    wait_until("metering begins", async || admin.start_metering(Duration::from_secs(3600)).await.is_ok()).await;
+    wait_until("metering begins", async || admin.start_metering(Duration::from_secs(3600)).await.is_ok())
+        .await;
     node.create_stream("orders", 1).await;
     node.publish_values("orders", 0, &["one"]).await;
     let bytes = stored_bytes(&admin, "orders").await;

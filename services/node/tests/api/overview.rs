@@ -140,7 +140,10 @@ async fn reports_node_condition() {
     assert!(info.open_files < info.most_open_files && info.open_files.is_some(), "{info:?}");
     assert!(info.memory_bound_bytes.is_some() && info.memory_bytes.is_some(), "{info:?}");
     assert!(info.max_feature_level >= 5 && info.quarantined_frames == 0 && info.certificates.is_empty());
-    assert!(get_node(false).await.disk_syncs.is_some_and(|latest| latest.count >= syncs.count), "it is remembered");
+    assert!(
+        get_node(false).await.disk_syncs.is_some_and(|latest| latest.count >= syncs.count),
+        "it is remembered"
+    );
     let snapshot = get_overview(&node).await;
     assert_eq!((snapshot.feature_level, snapshot.catalog_voters), (info.max_feature_level, vec![1]));
 }
@@ -196,7 +199,10 @@ async fn shows_partial_data_for_0_1_0_region() {
     let eu = region(&snapshot, "eu");
     assert!(eu.at_risk.is_some() && eu.published.is_none() && eu.history.is_empty(), "{eu:?}");
     assert_eq!((eu.nodes.len(), eu.nodes[0].usage.as_ref()), (1, None));
-    assert_eq!((link(&snapshot, "us", "eu").reported_by.as_str(), link(&snapshot, "us", "eu").rate), ("eu", None));
+    assert_eq!(
+        (link(&snapshot, "us", "eu").reported_by.as_str(), link(&snapshot, "us", "eu").rate),
+        ("eu", None)
+    );
     // The proxied region's own requests are unaffected.
     assert!(region(&get_overview(&nodes[1]).await, "us").unreachable.is_empty());
 }

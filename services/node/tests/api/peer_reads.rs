@@ -78,7 +78,8 @@ async fn serves_local_shards_and_reports_others() {
     node.publish_values("a", 0, &["one", "two", "three"]).await;
     let (mut client, call) = (client(&node), Some(read_call(&node).await));
     let foreign_shard = ShardId { origin: Origin::first(RegionId(9)), no: ShardNo(0) };
-    let (shards, unknown) = (shard_refs(&[shards(), vec![foreign_shard]].concat()), shard_refs(&[foreign_shard]));
+    let (shards, unknown) =
+        (shard_refs(&[shards(), vec![foreign_shard]].concat()), shard_refs(&[foreign_shard]));
 
     let request = v1::ReadExtentsRequest {
         call: call.clone(),
@@ -123,8 +124,10 @@ async fn serves_local_shards_and_reports_others() {
     // Digest several ranges at once. Lanes that the node does not serve are reported as unreachable, also by
     // `ClusterService`.
     let range = |lane| v1::LaneRange { lane, start: 0, end: 3, of_batches: false };
-    let request =
-        v1::ReadDigestsRequest { call: call.clone(), ranges: vec![range(foreign_lane), range(lane), range(lane)] };
+    let request = v1::ReadDigestsRequest {
+        call: call.clone(),
+        ranges: vec![range(foreign_lane), range(lane), range(lane)],
+    };
     let mut outcomes = collect_digests(client.read_digests(request).await.unwrap().into_inner()).await;
     assert!(matches!(outcomes.remove(&0), Some(Outcome::Unreachable(_))));
     let both: Vec<_> =
@@ -134,7 +137,8 @@ async fn serves_local_shards_and_reports_others() {
         stream: Some(stream_ref("a")),
         ranges: vec![range(foreign_lane), range(lane), range(lane)],
     };
-    let mut outcomes = collect_digests(node.cluster().digest_lanes(request).await.unwrap().into_inner()).await;
+    let mut outcomes =
+        collect_digests(node.cluster().digest_lanes(request).await.unwrap().into_inner()).await;
     assert!(matches!(outcomes.remove(&0), Some(Outcome::Unreachable(_))));
     assert_eq!(outcomes.into_iter().collect::<Vec<_>>(), both);
     let other = lane.map(|lane| v1::Lane { stream_id: stream.id + 1, ..lane });
@@ -148,7 +152,8 @@ async fn serves_local_shards_and_reports_others() {
     requests.send(watch).await.unwrap();
     let mut updates = client.watch_lanes(ReceiverStream::new(queued)).await.unwrap().into_inner();
     let mut next = async || {
-        let response = tokio::time::timeout(TEST_TIMEOUT, updates.message()).await.expect("an update in time");
+        let response =
+            tokio::time::timeout(TEST_TIMEOUT, updates.message()).await.expect("an update in time");
         response.unwrap().expect("the watch stays open")
     };
     let report = next().await;
@@ -190,7 +195,8 @@ async fn serves_local_shards_and_reports_others() {
 /// Collects the digest outcomes by range index, ignoring progress messages.
 async fn collect_digests(mut responses: Streaming<v1::DigestLanesResponse>) -> BTreeMap<u32, Outcome> {
     let mut outcomes = BTreeMap::new();
-    while let Some(response) = tokio::time::timeout(TEST_TIMEOUT, responses.message()).await.unwrap().unwrap() {
+    while let Some(response) = tokio::time::timeout(TEST_TIMEOUT, responses.message()).await.unwrap().unwrap()
+    {
         for digest in response.digests {
             assert!(outcomes.insert(digest.range, digest.outcome.unwrap()).is_none(), "each is told once");
         }

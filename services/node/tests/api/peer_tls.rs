@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 
 use hyper_util::rt::TokioIo;
 use meridian_node::config::{NodeConfig, PeerMode, Span, TlsSection};
-use meridian_tls::{Authority, CertificateNames, ClientTls, NodeName, Subject, TlsFiles, Validity, ServerIdentity};
+use meridian_tls::{
+    Authority, CertificateNames, ClientTls, NodeName, ServerIdentity, Subject, TlsFiles, Validity,
+};
 use meridian_types::{ClusterUuid, NodeId, RegionName};
 use meridian_wire::v1::address_service_client::AddressServiceClient;
 use meridian_wire::v1::cluster_service_client::ClusterServiceClient;
@@ -18,7 +20,7 @@ use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 
-use crate::support::{TestNode, assert_reason, publish_request, api_error, wait_until, value_event};
+use crate::support::{TestNode, api_error, assert_reason, publish_request, value_event, wait_until};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
@@ -49,7 +51,8 @@ fn enable_peer_tls(authority: &Authority, config: &mut NodeConfig) {
 
 /// A channel to a node's peer listener that presents the certificate in `files`.
 fn peer_channel(node: &TestNode, files: TlsFiles) -> Channel {
-    let server_identity = ServerIdentity::Node(NodeName { cluster: node.config.cluster.uuid, node: node.config.node.id });
+    let server_identity =
+        ServerIdentity::Node(NodeName { cluster: node.config.cluster.uuid, node: node.config.node.id });
     let (tls, address) = (ClientTls::read(files).unwrap(), node.config.listen.peer);
     let connector = tower::service_fn(move |_| {
         let (tls, server_identity) = (tls.clone(), server_identity.clone());
@@ -79,7 +82,8 @@ async fn mirroring_survives_connection_renewal() {
     }
     wait_until("eu has it all", async || nodes[1].end_offset("orders", 0).await == count).await;
     // The link may be reconnecting at this moment.
-    wait_until("the link is live", async || nodes[1].metric("meridian_link_live{source=\"us\"}").await == 1).await;
+    wait_until("the link is live", async || nodes[1].metric("meridian_link_live{source=\"us\"}").await == 1)
+        .await;
     for node in &nodes {
         assert_eq!(node.metric("meridian_refused_handshakes{listener=\"peer\"}").await, 0);
         let seconds_left =
@@ -133,7 +137,8 @@ async fn greeting_must_match_certificate() {
     let authority = authority();
     let node = TestNode::start_with(|config| enable_peer_tls(&authority, config)).await;
     let (dir, cluster) = (node.config.file.parent().unwrap(), node.config.cluster.uuid);
-    let as_node_two = peer_channel(&node, issue_certificate(&authority, dir, NodeName { cluster, node: NodeId(2) }));
+    let as_node_two =
+        peer_channel(&node, issue_certificate(&authority, dir, NodeName { cluster, node: NodeId(2) }));
     let uuid = "00000000-0000-4000-8000-0000000000d4".to_owned();
     let hello = v1::Hello {
         cluster_uuid: cluster.to_string(),
@@ -161,9 +166,15 @@ async fn greeting_must_match_certificate() {
     let greeted = PeerServiceClient::new(as_node_two.clone()).greet(hello.clone()).await;
     rejected("greet", greeted.map(drop));
     let first = v1::LinkRequest { request: Some(v1::link_request::Request::Hello(hello.clone())) };
-    rejected("link", PeerServiceClient::new(as_node_two.clone()).link(tokio_stream::once(first)).await.map(drop));
+    rejected(
+        "link",
+        PeerServiceClient::new(as_node_two.clone()).link(tokio_stream::once(first)).await.map(drop),
+    );
     let first = v1::Word { word: Some(v1::word::Word::Hello(hello.clone())) };
-    rejected("speak", RegionServiceClient::new(as_node_two.clone()).speak(tokio_stream::once(first)).await.map(drop));
+    rejected(
+        "speak",
+        RegionServiceClient::new(as_node_two.clone()).speak(tokio_stream::once(first)).await.map(drop),
+    );
     let checked = AddressServiceClient::new(as_node_two.clone()).check_addresses(hello.clone()).await;
     rejected("check_addresses", checked.map(drop));
     let call = Some(v1::ReadCall { from: Some(hello), to_node: 1 });
@@ -195,13 +206,18 @@ async fn rejects_calls_forwarded_by_removed_node() {
     let authority = authority();
     let node = TestNode::start_with(|config| enable_peer_tls(&authority, config)).await;
     let (dir, cluster) = (node.config.file.parent().unwrap(), node.config.cluster.uuid);
-    let as_node_two = peer_channel(&node, issue_certificate(&authority, dir, NodeName { cluster, node: NodeId(2) }));
+    let as_node_two =
+        peer_channel(&node, issue_certificate(&authority, dir, NodeName { cluster, node: NodeId(2) }));
     let forward = async || {
         let mut request = Request::new(v1::GetTopologyRequest {});
         for (key, value) in [(NODE_KEY, "1".to_owned()), (CLUSTER_KEY, cluster.to_string())] {
             request.metadata_mut().insert(key, value.parse().unwrap());
         }
-        ClusterServiceClient::new(as_node_two.clone()).get_topology(request).await.map(drop).map_err(api_error)
+        ClusterServiceClient::new(as_node_two.clone())
+            .get_topology(request)
+            .await
+            .map(drop)
+            .map_err(api_error)
     };
     let added = v1::AddNodeRequest {
         node: 2,
@@ -234,12 +250,18 @@ async fn node_with_revoked_certificate_reports_cut_off() {
     let is_cut_off = async |index: usize| {
         let topology =
             nodes[index].cluster().get_topology(v1::GetTopologyRequest {}).await.unwrap().into_inner();
-        let cut_off_ids: Vec<u32> = topology.nodes.iter().filter(|node| node.cut_off).map(|node| node.id).collect();
-        assert!(cut_off_ids.is_empty() || cut_off_ids == [topology.node], "of others it cannot say that: {cut_off_ids:?}");
+        let cut_off_ids: Vec<u32> =
+            topology.nodes.iter().filter(|node| node.cut_off).map(|node| node.id).collect();
+        assert!(
+            cut_off_ids.is_empty() || cut_off_ids == [topology.node],
+            "of others it cannot say that: {cut_off_ids:?}"
+        );
         !cut_off_ids.is_empty()
     };
-    wait_until("all hear a leader", async || !is_cut_off(0).await && !is_cut_off(1).await && !is_cut_off(2).await)
-        .await;
+    wait_until("all hear a leader", async || {
+        !is_cut_off(0).await && !is_cut_off(1).await && !is_cut_off(2).await
+    })
+    .await;
     revoke(&[CertificateNames::from_file(nodes[0].config.tls.peer_cert.as_ref().unwrap()).unwrap()]);
     wait_until("the revoked one hears none", async || is_cut_off(0).await).await;
     wait_until("the others go on", async || !is_cut_off(1).await && !is_cut_off(2).await).await;

@@ -32,7 +32,8 @@ impl Reader {
     }
 
     async fn next(&mut self) -> Response {
-        let response = tokio::time::timeout(TEST_TIMEOUT, self.responses.message()).await.expect("a response in time");
+        let response =
+            tokio::time::timeout(TEST_TIMEOUT, self.responses.message()).await.expect("a response in time");
         response.unwrap().expect("the stream stays open").response.unwrap()
     }
 
@@ -176,7 +177,8 @@ async fn sends_cursors_while_events_flow() {
         let credit = v1::SubscribeRequest { request: Some(In::Credit(v1::Credit { bytes: 1 << 10 })) };
         reader.requests.send(credit).await.unwrap();
         tokio::time::sleep(Duration::from_millis(200)).await;
-        while let Ok(response) = tokio::time::timeout(Duration::from_millis(50), reader.responses.message()).await
+        while let Ok(response) =
+            tokio::time::timeout(Duration::from_millis(50), reader.responses.message()).await
         {
             match response.unwrap().unwrap().response.unwrap() {
                 Response::Events(events) => event_count += events.events.len(),
@@ -202,7 +204,9 @@ async fn idle_subscription_sends_keepalive_marks() {
         readers.push(Reader::open(&node, events_format(credit)).await.unwrap());
     }
     readers[0].read_events().await;
-    let Response::Started(_) = readers[1].next().await else { panic!("the first response must be `Started`") };
+    let Response::Started(_) = readers[1].next().await else {
+        panic!("the first response must be `Started`")
+    };
     let start = std::time::Instant::now();
     for (reader, caught_up) in readers.iter_mut().zip([true, false]) {
         let Response::Mark(mark) = reader.next().await else { panic!("only a mark is expected") };

@@ -54,7 +54,10 @@ async fn partial_failure_is_reported_per_event() {
     let node = TestNode::start().await;
     node.create_stream("a", 2).await;
     let event_for = |partition| v1::Event { partition: Some(partition), ..value_event("x") };
-    let results = node.publish(publish_request("a", vec![event_for(0), event_for(9), event_for(1), event_for(9)])).await.unwrap();
+    let results = node
+        .publish(publish_request("a", vec![event_for(0), event_for(9), event_for(1), event_for(9)]))
+        .await
+        .unwrap();
     assert_eq!(results.len(), 4);
     for (index, result) in results.into_iter().enumerate() {
         match result.result.unwrap() {
@@ -81,7 +84,8 @@ async fn pipelined_batches_keep_their_order() {
             ..batch_request("a", (id % 3) as u32, batch_of(&[&id.to_string(), "second"], None))
         })
         .collect();
-    let mut responses = node.events().publish_batches(tokio_stream::iter(requests)).await.unwrap().into_inner();
+    let mut responses =
+        node.events().publish_batches(tokio_stream::iter(requests)).await.unwrap().into_inner();
     let mut received = Vec::new();
     while let Some(response) = responses.message().await.unwrap() {
         let Some(v1::publish_batches_response::Result::Published(published)) = response.result else {
@@ -125,5 +129,6 @@ async fn long_batch_stream_releases_its_budget() {
         responses.message().await.unwrap().unwrap();
     }
     let _open = sender.await.unwrap();
-    wait_until("no bytes stay behind", async || node.metric("meridian_request_bytes_in_hand").await == 0).await;
+    wait_until("no bytes stay behind", async || node.metric("meridian_request_bytes_in_hand").await == 0)
+        .await;
 }

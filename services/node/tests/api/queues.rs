@@ -51,7 +51,8 @@ async fn receive(
     mut queues: QueueServiceClient<Channel>,
     request: v1::ReceiveRequest,
 ) -> Result<Vec<v1::LeasedEvent>, ApiError> {
-    let response = tokio::time::timeout(TEST_TIMEOUT, queues.receive(request)).await.expect("a response in time");
+    let response =
+        tokio::time::timeout(TEST_TIMEOUT, queues.receive(request)).await.expect("a response in time");
     response.map(|response| response.into_inner().events).map_err(api_error)
 }
 
@@ -123,7 +124,8 @@ async fn concurrent_workers_handle_each_job_once() {
         tokio::spawn(async move {
             let mut handled = Vec::new();
             while done.load(Ordering::Relaxed) < 120 {
-                let request = v1::ReceiveRequest { wait_ms: 100, ..receive_request(&format!("worker-{number}")) };
+                let request =
+                    v1::ReceiveRequest { wait_ms: 100, ..receive_request(&format!("worker-{number}")) };
                 let Some(leased) = receive(queues.clone(), request).await.unwrap().pop() else { continue };
                 if handled.is_empty() {
                     // Wait until every worker has a job before any is settled.
@@ -184,7 +186,8 @@ async fn queue_resumes_after_restart_without_requests() {
     let mut node = TestNode::start().await;
     node.create_stream("jobs", 1).await;
     node.create_stream("dead", 1).await;
-    put_queue(&node, v1::QueueSettings { max_tries: 1, dead_letters: "dead".into(), ..Default::default() }).await;
+    put_queue(&node, v1::QueueSettings { max_tries: 1, dead_letters: "dead".into(), ..Default::default() })
+        .await;
     node.publish_values("jobs", 0, &["never settled"]).await;
     // Longer than the node takes to stop.
     receive_one(&node, v1::ReceiveRequest { lease_ms: 5_000, ..receive_request("a") }).await;
@@ -204,7 +207,8 @@ async fn read_all(node: &TestNode, stream: &str) -> Vec<v1::StoredEvent> {
     let mut responses = node.events().read(start).await.unwrap().into_inner();
     let mut stored = Vec::new();
     loop {
-        let response = tokio::time::timeout(TEST_TIMEOUT, responses.message()).await.expect("a response in time");
+        let response =
+            tokio::time::timeout(TEST_TIMEOUT, responses.message()).await.expect("a response in time");
         match response.unwrap().expect("the stream stays open").response.unwrap() {
             Response::Events(events) => stored.extend(events.events),
             Response::Mark(mark) if mark.caught_up => return stored,
@@ -230,7 +234,10 @@ async fn dead_letters_large_event_intact() {
     })
     .await;
     let dead_letters = read_all(&node, "jobs.billing.dead").await;
-    assert_eq!((dead_letters.len(), dead_letters[0].value.as_deref().map(<[u8]>::len)), (1, Some(2 * EVENT_BYTES)));
+    assert_eq!(
+        (dead_letters.len(), dead_letters[0].value.as_deref().map(<[u8]>::len)),
+        (1, Some(2 * EVENT_BYTES))
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -269,8 +276,8 @@ async fn failed_jobs_are_dead_lettered_once_and_redriven() {
     let actual: BTreeSet<_> = dead_letters
         .iter()
         .map(|dead_letter| {
-            let actual =
-                ["offset", "tries", "reason"].map(|field| header(dead_letter, &format!("meridian-dead-{field}")));
+            let actual = ["offset", "tries", "reason"]
+                .map(|field| header(dead_letter, &format!("meridian-dead-{field}")));
             (dead_letter.value.clone().unwrap().to_vec(), actual)
         })
         .collect();
@@ -325,11 +332,14 @@ async fn redrives_from_all_dead_letter_streams_until_deleted() {
     assert_eq!((state_at(&node, 0).await, state_at(&node, 1).await), (State::Dead, State::Dead));
     assert_eq!(redrive(&node, "").await, (2, 0), "of both streams");
 
-    let (first, second) = (receive_one(&node, receive_request("a")).await, receive_one(&node, receive_request("a")).await);
+    let (first, second) =
+        (receive_one(&node, receive_request("a")).await, receive_one(&node, receive_request("a")).await);
     settle(queues(&node), &first, Outcome::Done(true)).await.unwrap();
     settle(queues(&node), &second, Outcome::Reject("never".into())).await.unwrap();
-    wait_until("one is dead again", async || read_all(&node, "two").await.len() == 2 && has_counts(0, 1, 0).await)
-        .await;
+    wait_until("one is dead again", async || {
+        read_all(&node, "two").await.len() == 2 && has_counts(0, 1, 0).await
+    })
+    .await;
     let delete = v1::DeleteStreamRequest { stream: Some(stream_ref("two")), ..Default::default() };
     node.streams().delete_stream(delete).await.unwrap();
     wait_until("its letter is gone", async || has_counts(0, 0, 1).await).await;
@@ -355,9 +365,11 @@ async fn trimmed_dead_letters_are_not_counted() {
     for (first, left) in [(1, 1), (2, 0)] {
         let mut before = Cursor::start(dead);
         before.set(Origin::first(RegionId(1)), Partition(0), Offset(first));
-        let trim = v1::TrimStreamRequest { stream: Some(stream_ref("dead")), before: before.to_bytes().into() };
+        let trim =
+            v1::TrimStreamRequest { stream: Some(stream_ref("dead")), before: before.to_bytes().into() };
         node.streams().trim_stream(trim).await.unwrap();
-        wait_until("a letter is gone", async || get_group(&node).await.queue_counts.unwrap().dead == left).await;
+        wait_until("a letter is gone", async || get_group(&node).await.queue_counts.unwrap().dead == left)
+            .await;
     }
 }
 
@@ -386,10 +398,14 @@ async fn reports_overload_until_memory_is_freed() {
     node.publish(publish_request("jobs", many)).await.unwrap();
     let leased = receive_one(&node, receive_request("a")).await;
     let receive_more = || {
-        let request = v1::ReceiveRequest { stream: Some(stream_ref("more")), wait_ms: 0, ..receive_request("a") };
+        let request =
+            v1::ReceiveRequest { stream: Some(stream_ref("more")), wait_ms: 0, ..receive_request("a") };
         receive(queues(&node), request)
     };
-    wait_until("one queue has read ahead as much as there is room for", async || receive_more().await.is_err()).await;
+    wait_until("one queue has read ahead as much as there is room for", async || {
+        receive_more().await.is_err()
+    })
+    .await;
     let error = assert_reason(receive_more().await, Reason::Overloaded, "there is no room for another one");
     assert!(error.message.contains("limits.group_bytes"), "{error}");
 
@@ -397,7 +413,8 @@ async fn reports_overload_until_memory_is_freed() {
     let delete = v1::DeleteGroupRequest { stream: Some(stream_ref("jobs")), group: "billing".into() };
     groups(&node).delete_group(delete).await.unwrap();
     node.publish_values("more", 0, &["at last"]).await;
-    wait_until("there is room again", async || receive_more().await.is_ok_and(|events| !events.is_empty())).await;
+    wait_until("there is room again", async || receive_more().await.is_ok_and(|events| !events.is_empty()))
+        .await;
 }
 
 /// The queue state of the event at `offset` in partition 0.
@@ -427,7 +444,8 @@ async fn rejects_mixing_queues_and_consumer_groups() {
     let error = assert_reason(result, Reason::InvalidArgument, "it is a queue");
     assert!(error.message.contains("work queue"), "{error}");
     groups(&node).heartbeat(heartbeat("mail")).await.unwrap();
-    let result = receive(queues(&node), v1::ReceiveRequest { group: "mail".into(), ..receive_request("a") }).await;
+    let result =
+        receive(queues(&node), v1::ReceiveRequest { group: "mail".into(), ..receive_request("a") }).await;
     let error = assert_reason(result, Reason::InvalidArgument, "it is a consumer group");
     assert!(error.message.contains("consumer group"), "{error}");
     for (field, invalid) in [
@@ -459,7 +477,9 @@ async fn skips_trimmed_jobs_and_reset_counts_redriven() {
     let node = TestNode::start().await;
     let stream = node.create_stream("jobs", 1).await.id;
     node.publish_values("jobs", 0, &["first", "read ahead"]).await;
-    settle(queues(&node), &receive_one(&node, receive_request("a")).await, Outcome::Done(true)).await.unwrap();
+    settle(queues(&node), &receive_one(&node, receive_request("a")).await, Outcome::Done(true))
+        .await
+        .unwrap();
     let mut before = Cursor::start(StreamId(stream));
     before.set(Origin::first(RegionId(1)), Partition(0), Offset(2));
     let trim = v1::TrimStreamRequest { stream: Some(stream_ref("jobs")), before: before.to_bytes().into() };
@@ -469,14 +489,21 @@ async fn skips_trimmed_jobs_and_reset_counts_redriven() {
     assert_eq!(value(&new), b"new");
 
     settle(queues(&node), &new, Outcome::Reject("no".into())).await.unwrap();
-    let redrive =
-        || v1::RedriveRequest { stream: Some(stream_ref("jobs")), group: "billing".into(), ..Default::default() };
+    let redrive = || v1::RedriveRequest {
+        stream: Some(stream_ref("jobs")),
+        group: "billing".into(),
+        ..Default::default()
+    };
     wait_until("it is tried anew", async || {
         queues(&node).redrive(redrive()).await.unwrap().into_inner().redriven == 1
     })
     .await;
     let to = Some(v1::GroupStart { from: Some(v1::group_start::From::Latest(v1::Latest {})) });
-    let reset =
-        v1::ResetGroupRequest { stream: Some(stream_ref("jobs")), group: "billing".into(), to, dry_run: true };
+    let reset = v1::ResetGroupRequest {
+        stream: Some(stream_ref("jobs")),
+        group: "billing".into(),
+        to,
+        dry_run: true,
+    };
     assert_eq!(groups(&node).reset_group(reset).await.unwrap().into_inner().skipped, 1);
 }

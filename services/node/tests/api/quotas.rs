@@ -48,7 +48,10 @@ async fn set_quota(admin: &Admin, quota: v1::Quota) {
         let v1::Quota { ingress_bytes_per_second: a, egress_bytes_per_second: b, .. } = quota;
         [a, b, &quota.requests_per_second, &quota.connections, &quota.stored_bytes].map(Option::is_some)
     };
-    wait_until("the quota holds", async || active_limits(&quota_status(admin).await.used.unwrap()) == active_limits(&quota)).await;
+    wait_until("the quota holds", async || {
+        active_limits(&quota_status(admin).await.used.unwrap()) == active_limits(&quota)
+    })
+    .await;
 }
 
 async fn delete_quota(admin: &Admin) {
@@ -88,9 +91,14 @@ async fn quota_error_has_limit_excess_and_retry_time() {
     let admin = client(&node).admin();
     node.create_stream("orders", 1).await;
     set_quota(&admin, ingress(100)).await;
-    node.publish(publish_of_size("orders", 100 * KIB)).await.expect("a publish may exceed the burst, and is charged afterwards");
-    let error =
-        assert_reason(node.publish(publish_of_size("orders", 1)).await, Reason::QuotaExceeded, "it is not paid");
+    node.publish(publish_of_size("orders", 100 * KIB))
+        .await
+        .expect("a publish may exceed the burst, and is charged afterwards");
+    let error = assert_reason(
+        node.publish(publish_of_size("orders", 1)).await,
+        Reason::QuotaExceeded,
+        "it is not paid",
+    );
     let details = ["subject", "quota", "limit"].map(|key| error.metadata[key].as_str());
     assert_eq!(details, ["tenant:default", "ingress_bytes_per_second", "100"]);
     assert!((50 * KIB..101 * KIB).contains(&error.metadata["excess"].parse().unwrap()), "{error}");
@@ -109,7 +117,8 @@ async fn quota_error_has_limit_excess_and_retry_time() {
     .await;
     delete_quota(&admin).await;
     wait_until("it is lifted", async || node.publish(publish_of_size("orders", 1)).await.is_ok()).await;
-    wait_until("its series go", async || !node.http("GET", "/metrics").await.contains("tenant:default")).await;
+    wait_until("its series go", async || !node.http("GET", "/metrics").await.contains("tenant:default"))
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -141,15 +150,20 @@ async fn new_quota_applies_to_open_stream() {
     let node = TestNode::start().await;
     node.create_stream("orders", 1).await;
     let (batches, outgoing) = mpsc::channel(1);
-    let mut responses = node.events().publish_batches(ReceiverStream::new(outgoing)).await.unwrap().into_inner();
+    let mut responses =
+        node.events().publish_batches(ReceiverStream::new(outgoing)).await.unwrap().into_inner();
     let mut publish = async || {
         batches.send(batch_request("orders", 0, batch_of(&["one"], None))).await.unwrap();
         responses.message().await.map_err(api_error)
     };
     publish().await.unwrap();
-    set_quota(&client(&node).admin(), v1::Quota { requests_per_second: Some(0), ..default_tenant_quota() }).await;
+    set_quota(&client(&node).admin(), v1::Quota { requests_per_second: Some(0), ..default_tenant_quota() })
+        .await;
     let error = assert_reason(publish().await, Reason::QuotaExceeded, "0 allows nothing");
-    assert_eq!((error.metadata["quota"].as_str(), node.end_offset("orders", 0).await), ("requests_per_second", 1));
+    assert_eq!(
+        (error.metadata["quota"].as_str(), node.end_offset("orders", 0).await),
+        ("requests_per_second", 1)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -205,7 +219,11 @@ async fn worker_over_quota_can_settle_but_not_receive() {
         ..v1::ReceiveRequest::default()
     };
     let leased = queues.receive(receive.clone()).await.unwrap().into_inner().events.remove(0);
-    assert_reason(queues.receive(receive).await.map_err(api_error), Reason::QuotaExceeded, "it has had its bytes");
+    assert_reason(
+        queues.receive(receive).await.map_err(api_error),
+        Reason::QuotaExceeded,
+        "it has had its bytes",
+    );
     let done = v1::Settlement { lease: leased.lease, outcome: Some(v1::settlement::Outcome::Done(true)) };
     let request =
         v1::SettleRequest { stream, group: "billing".into(), settlements: vec![done], ..Default::default() };
@@ -228,7 +246,9 @@ async fn stalled_readers_do_not_starve_other_tenants() {
         timeout_ms: 0,
     };
     node.streams().create_stream(request).await.unwrap();
-    node.publish(v1::PublishRequest { stream: Some(shop_stream.clone()), ..publish_of_size("", 900 * KIB) }).await.unwrap();
+    node.publish(v1::PublishRequest { stream: Some(shop_stream.clone()), ..publish_of_size("", 900 * KIB) })
+        .await
+        .unwrap();
     node.create_stream("orders", 1).await;
     for _ in 0..8 {
         node.publish(publish_of_size("orders", 900 * KIB)).await.unwrap();
@@ -265,7 +285,8 @@ async fn connection_quota_spans_region() {
     .await;
     drop(first);
     let next = nodes[2].connect();
-    wait_until("its place is free", async || publish_on(&next, publish_of_size("orders", 1)).await.is_ok()).await;
+    wait_until("its place is free", async || publish_on(&next, publish_of_size("orders", 1)).await.is_ok())
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -277,7 +298,8 @@ async fn principal_quota_does_not_affect_others() {
     let shop = access::create_service(&owner, "shop", &[("publisher", "default/*")]).await;
     let quota = v1::Quota { principal: "service:batch".into(), tenant: String::new(), ..ingress(0) };
     set_quota(&owner, quota).await;
-    let publish = async |key: &str| node.events().publish(access::with_key(publish_of_size("orders", 1), key)).await;
+    let publish =
+        async |key: &str| node.events().publish(access::with_key(publish_of_size("orders", 1), key)).await;
     let error = assert_reason(publish(&batch).await.map_err(api_error), Reason::QuotaExceeded, "its own");
     assert_eq!(error.metadata["subject"], "service:batch");
     publish(&shop).await.unwrap();
@@ -294,7 +316,8 @@ async fn storage_quota_blocks_publishes_but_not_reads() {
     set_quota(&admin, v1::Quota { stored_bytes: Some(500 * KIB as u64), ..default_tenant_quota() }).await;
     node.publish(publish_of_size("orders", 600 * KIB)).await.unwrap();
     wait_until("the books have it", async || node.publish(publish_of_size("small", 1)).await.is_err()).await;
-    let error = assert_reason(node.publish(publish_of_size("small", 1)).await, Reason::QuotaUsedUp, "it is full");
+    let error =
+        assert_reason(node.publish(publish_of_size("small", 1)).await, Reason::QuotaUsedUp, "it is full");
     assert_eq!((error.metadata["quota"].as_str(), error.retry_after), ("stored_bytes", None));
     let publisher = client.publisher("small", PublisherOptions::default()).await.unwrap();
     let error = publisher.send(Event::new("one")).await.unwrap().await.unwrap_err();
@@ -316,8 +339,11 @@ async fn counts_only_batches_and_subscriptions_as_requests() {
         let published = node.publish_batch(batch_request("orders", 0, batch.clone())).await.unwrap();
         assert_eq!(published.duplicate, is_retry);
     }
-    let poll =
-        v1::ReceiveRequest { stream: Some(stream_ref("idle")), group: "billing".into(), ..Default::default() };
+    let poll = v1::ReceiveRequest {
+        stream: Some(stream_ref("idle")),
+        group: "billing".into(),
+        ..Default::default()
+    };
     QueueServiceClient::new(node.channel.clone()).receive(poll).await.unwrap();
     next_batch(&mut open_read(node.connect(), stream_ref("orders")).await).await;
     let (request, mut usage) = (v1::GetUsageRequest::default(), v1::UsageRow::default().counted);
@@ -369,6 +395,7 @@ async fn idempotent_publish_is_charged_once_after_a_partition_increase() {
     let mut request = v1::PublishRequest { producer, ..publish_of_size("orders", 100 * KIB) };
     request.events[0].key = Some(Bytes::from(key));
     node.publish(request).await.unwrap();
-    let error = assert_reason(node.publish(publish_of_size("orders", 1)).await, Reason::QuotaExceeded, "over quota");
+    let error =
+        assert_reason(node.publish(publish_of_size("orders", 1)).await, Reason::QuotaExceeded, "over quota");
     assert!(error.metadata["excess"].parse::<usize>().unwrap() < 101 * KIB, "{error}");
 }

@@ -40,8 +40,11 @@ async fn stale_stream_id_reports_recreation() {
     let stale_batch = v1::PublishBatchesRequest { stream_id: old, ..batch(1) };
     assert_reason(node.publish_batch(stale_batch).await, StreamRecreated, "a batch");
     // A client that sends no stream id gets the same error as before, with an explanation.
-    let error =
-        assert_reason(node.publish_batch(batch(1)).await, ProducerExpired, "a batch of a producer that began before");
+    let error = assert_reason(
+        node.publish_batch(batch(1)).await,
+        ProducerExpired,
+        "a batch of a producer that began before",
+    );
     assert!(error.message.contains("deleted and created again"), "{error}");
     assert_eq!(node.end_offset("a", 1).await, 0, "none of it is stored");
     let current = v1::PublishRequest { stream_id: new, ..stale };

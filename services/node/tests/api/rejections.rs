@@ -27,7 +27,11 @@ async fn start_node() -> TestNode {
 }
 
 async fn assert_unchanged(node: &TestNode, case: &str) {
-    assert_eq!((node.end_offset(STREAM, 0).await, node.end_offset(STREAM, 1).await), (1, 0), "{case} left a trace");
+    assert_eq!(
+        (node.end_offset(STREAM, 0).await, node.end_offset(STREAM, 1).await),
+        (1, 0),
+        "{case} left a trace"
+    );
 }
 
 fn regions(k: u32) -> v1::Durability {
@@ -98,8 +102,11 @@ async fn rejects_invalid_partitions() {
     let node = start_node().await;
     for partitions in [0, PARTITIONS + 1, u32::MAX] {
         let settings = Some(v1::StreamSettings { partitions, ..v1::StreamSettings::default() });
-        let create =
-            v1::CreateStreamRequest { stream: Some(stream_ref("new")), settings: settings.clone(), timeout_ms: 0 };
+        let create = v1::CreateStreamRequest {
+            stream: Some(stream_ref("new")),
+            settings: settings.clone(),
+            timeout_ms: 0,
+        };
         let result = node.streams().create_stream(create).await.map_err(api_error);
         let error = assert_reason(result, BadPartitionCount, "create");
         assert_eq!(error.metadata["limit"], "1024");
@@ -153,7 +160,8 @@ async fn enforces_per_stream_event_limit() {
     node.streams().create_stream(create).await.unwrap();
     let publish_of_size = |bytes: usize| publish_request(STREAM, vec![value_event(&"x".repeat(bytes))]);
     node.publish(publish_of_size(MAX_EVENT_BYTES)).await.unwrap();
-    let error = assert_reason(node.publish(publish_of_size(MAX_EVENT_BYTES + 1)).await, EventTooLarge, "publish");
+    let error =
+        assert_reason(node.publish(publish_of_size(MAX_EVENT_BYTES + 1)).await, EventTooLarge, "publish");
     assert!(error.message.contains("3145728"), "{error}");
     assert_eq!(node.end_offset(STREAM, 0).await, 1);
 }
@@ -184,7 +192,11 @@ async fn rejects_oversized_events_and_batches() {
     assert!(error.message.contains("1048576"), "{error}");
     let with_header =
         v1::Event { headers: vec![v1::Header { key: "h".into(), value: None }], ..value_event(&at_limit) };
-    assert_reason(node.publish(publish_request(STREAM, vec![with_header])).await, EventTooLarge, "headers count");
+    assert_reason(
+        node.publish(publish_request(STREAM, vec![with_header])).await,
+        EventTooLarge,
+        "headers count",
+    );
     let batch = build(Codec::None, loose_limits, &[EVENT_BYTES + 1]);
     assert_reason(node.publish_batch(batch_request(STREAM, 0, batch)).await, EventTooLarge, "in a batch");
 
@@ -312,7 +324,8 @@ async fn rejects_truncated_and_malformed_batches() {
         .zip(requests)
         .map(|(id, batch)| v1::PublishBatchesRequest { request_id: id, ..batch_request(STREAM, 0, batch) })
         .collect();
-    let mut responses = node.events().publish_batches(tokio_stream::iter(requests)).await.unwrap().into_inner();
+    let mut responses =
+        node.events().publish_batches(tokio_stream::iter(requests)).await.unwrap().into_inner();
     let mut accepted = Vec::new();
     while let Some(response) = responses.message().await.unwrap() {
         if let Some(v1::publish_batches_response::Result::Published(published)) = response.result {
@@ -328,8 +341,10 @@ async fn rejects_unsupported_durability() {
     let node = start_node().await;
     // The cluster has only one region.
     for durability in [regions(2), regions(5)] {
-        let publish =
-            v1::PublishRequest { durability: Some(durability), ..publish_request(STREAM, vec![value_event("x")]) };
+        let publish = v1::PublishRequest {
+            durability: Some(durability),
+            ..publish_request(STREAM, vec![value_event("x")])
+        };
         let error = assert_reason(node.publish(publish).await, DurabilityUnavailable, "publish");
         assert_eq!(error.reason.code(), Code::Unimplemented);
         let batch = v1::PublishBatchesRequest {
@@ -344,8 +359,10 @@ async fn rejects_unsupported_durability() {
         v1::Durability { level: 0, regions: 3 },
         regions(0),
     ] {
-        let publish =
-            v1::PublishRequest { durability: Some(durability), ..publish_request(STREAM, vec![value_event("x")]) };
+        let publish = v1::PublishRequest {
+            durability: Some(durability),
+            ..publish_request(STREAM, vec![value_event("x")])
+        };
         let error = node.publish(publish).await.expect_err("what is asked for is not what would be done");
         assert!(matches!(error.reason, InvalidArgument | DurabilityUnavailable), "{error}");
     }
@@ -429,7 +446,11 @@ async fn rejects_out_of_sequence_and_fenced_producers() {
     let event_for = |partition: u32| v1::Event { partition: Some(partition), ..value_event("e") };
     assert_reason(publish(producer(0, 3), vec![event_for(1)]).await, ProducerFenced, "publish");
     assert_reason(publish(producer(1, 9), vec![event_for(1)]).await, OutOfSequence, "publish");
-    assert_reason(publish(producer(1, 1), vec![event_for(0), event_for(1)]).await, InvalidArgument, "two partitions");
+    assert_reason(
+        publish(producer(1, 1), vec![event_for(0), event_for(1)]).await,
+        InvalidArgument,
+        "two partitions",
+    );
     for bad in [(id, 40_000, 0), (id, -1, 0), (id, 1, -1), (-5, 0, 0)] {
         let producer = Some(v1::Producer { id: bad.0, epoch: bad.1, sequence: bad.2 });
         assert_reason(publish(producer, vec![event_for(1)]).await, InvalidArgument, "no producer");
@@ -501,8 +522,11 @@ async fn overload_error_includes_retry_delay() {
         idle.len() == 2
     })
     .await;
-    let error =
-        assert_reason(node.publish(publish_request(STREAM, vec![value_event("x")])).await, Overloaded, "a place");
+    let error = assert_reason(
+        node.publish(publish_request(STREAM, vec![value_event("x")])).await,
+        Overloaded,
+        "a place",
+    );
     assert!(error.retry_after.is_some_and(|wait| wait > Duration::ZERO), "{error:?}");
     idle.pop();
     drop(first);
@@ -567,7 +591,8 @@ async fn incomplete_message_releases_its_budget() {
     assert_eq!(error.retry_after, Some(Duration::from_millis(250)));
     assert_eq!(error.metadata["limit_bytes"], (16 << 20).to_string());
     for call in stalled_calls {
-        let status = tokio::time::timeout(TEST_TIMEOUT, call).await.expect("the node times out the request").unwrap();
+        let status =
+            tokio::time::timeout(TEST_TIMEOUT, call).await.expect("the node times out the request").unwrap();
         assert_eq!(api_error(status).reason, Overloaded);
     }
     assert!(publish().await.is_ok());

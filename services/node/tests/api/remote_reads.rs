@@ -6,7 +6,7 @@ use meridian_wire::v1::group_service_client::GroupServiceClient;
 use meridian_wire::v1::subscribe_response::Response;
 use meridian_wire::v1::subscribe_start::From;
 
-use crate::mirror_retention::{wait_for_range, fast_retention};
+use crate::mirror_retention::{fast_retention, wait_for_range};
 use crate::subscribe::{AMPLE_CREDIT, Reader, earliest, values};
 use crate::support::*;
 
@@ -33,7 +33,8 @@ async fn reads_expired_events_from_another_region() {
     let (eu, mut us) = (nodes.pop().unwrap(), nodes.pop().unwrap());
     let stream = create_stream_retained_in_us(&us, &eu).await;
     let from_start = || From::Cursor(Cursor::start(stream).to_bytes().into());
-    let (batches, cursor) = Reader::open(&eu, "a", from_start(), AMPLE_CREDIT).await.read_until_caught_up().await;
+    let (batches, cursor) =
+        Reader::open(&eu, "a", from_start(), AMPLE_CREDIT).await.read_until_caught_up().await;
     assert_eq!(values(&batches)[&0], ["x", "y", "z"]);
     assert_eq!(Cursor::from_bytes(&cursor).unwrap().lanes().map(|(_, next)| next.0).max(), Some(3));
     let (retained, _) = Reader::open(&eu, "a", earliest(), AMPLE_CREDIT).await.read_until_caught_up().await;

@@ -17,7 +17,8 @@ use crate::support::*;
 async fn reflect(node: &TestNode, query: MessageRequest) -> Result<ServerReflectionResponse, Status> {
     let request = ServerReflectionRequest { host: String::new(), message_request: Some(query) };
     let mut client = ServerReflectionClient::new(node.channel.clone());
-    let mut responses = client.server_reflection_info(tokio_stream::once(request)).await.unwrap().into_inner();
+    let mut responses =
+        client.server_reflection_info(tokio_stream::once(request)).await.unwrap().into_inner();
     responses.message().await.map(|response| response.expect("an answer"))
 }
 
@@ -64,7 +65,11 @@ async fn reflection_health_and_topology() {
         let codec = meridian_wire::BoundedCodec::<v1::Hello, v1::Hello>::default();
         let path = request.path_and_query().unwrap().clone();
         let response = grpc.unary(tonic::Request::new(v1::Hello::default()), path, codec).await;
-        assert_eq!(response.unwrap_err().code(), tonic::Code::Unimplemented, "{peer_service} is not for clients");
+        assert_eq!(
+            response.unwrap_err().code(),
+            tonic::Code::Unimplemented,
+            "{peer_service} is not for clients"
+        );
     }
     let symbol = MessageRequest::FileContainingSymbol("meridian.v1.PublishRequest".into());
     let response = reflect(&node, symbol).await.unwrap();

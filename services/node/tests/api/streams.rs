@@ -20,8 +20,11 @@ async fn stream_lifecycle() {
     let node = TestNode::start().await;
     let mut streams = node.streams();
     let mut create = async |settings| {
-        let request =
-            v1::CreateStreamRequest { stream: Some(stream_ref("a")), settings: Some(settings), timeout_ms: 0 };
+        let request = v1::CreateStreamRequest {
+            stream: Some(stream_ref("a")),
+            settings: Some(settings),
+            timeout_ms: 0,
+        };
         streams.create_stream(request).await.map(|response| response.into_inner()).map_err(api_error)
     };
     let first = create(settings(3, "flights")).await.unwrap();
@@ -36,7 +39,8 @@ async fn stream_lifecycle() {
     assert!(error.message.contains("partitions 3, not 4"), "{error}");
     for (retention_ms, retention_bytes) in [(Some(59_999), None), (None, Some(0))] {
         let tiny_retention = v1::StreamSettings { retention_ms, retention_bytes, ..settings(3, "flights") };
-        let error = assert_reason(create(tiny_retention).await, InvalidArgument, "what would keep next to nothing");
+        let error =
+            assert_reason(create(tiny_retention).await, InvalidArgument, "what would keep next to nothing");
         assert!(error.message.contains("retention"), "{error}");
     }
 
@@ -234,7 +238,8 @@ async fn typed_settings_and_their_labels_are_the_same_setting() {
         cleanup_policy: v1::CleanupPolicy::Compact.into(),
         ..settings(1, "a")
     };
-    let create = v1::CreateStreamRequest { stream: Some(stream_ref("a")), settings: Some(typed), timeout_ms: 0 };
+    let create =
+        v1::CreateStreamRequest { stream: Some(stream_ref("a")), settings: Some(typed), timeout_ms: 0 };
     let stream = node.streams().create_stream(create).await.unwrap().into_inner().stream.unwrap();
     assert_eq!(stream.effective_max_message_bytes, Some(2_000_000));
     assert_eq!(stream.effective_cleanup_policy(), v1::CleanupPolicy::Compact);
@@ -243,8 +248,11 @@ async fn typed_settings_and_their_labels_are_the_same_setting() {
     let mut edited = stream.settings.unwrap();
     assert_eq!(edited.labels.remove("kafka.max.message.bytes").unwrap(), "2000000");
     assert_eq!(edited.labels.insert("kafka.cleanup.policy".into(), "delete".into()).unwrap(), "compact");
-    let update =
-        v1::UpdateStreamRequest { stream: Some(stream_ref("a")), settings: Some(edited), ..Default::default() };
+    let update = v1::UpdateStreamRequest {
+        stream: Some(stream_ref("a")),
+        settings: Some(edited),
+        ..Default::default()
+    };
     let stream = node.streams().update_stream(update).await.unwrap().into_inner().stream.unwrap();
     assert_eq!(stream.effective_max_message_bytes, None);
     assert_eq!(stream.effective_cleanup_policy(), v1::CleanupPolicy::Delete);
@@ -253,9 +261,13 @@ async fn typed_settings_and_their_labels_are_the_same_setting() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deletion_protection_lasts_until_disabled() {
     let node = TestNode::start().await;
-    let with_protection = |deletion_protection| Some(v1::StreamSettings { deletion_protection, ..settings(1, "a") });
-    let create =
-        v1::CreateStreamRequest { stream: Some(stream_ref("a")), settings: with_protection(Some(true)), timeout_ms: 0 };
+    let with_protection =
+        |deletion_protection| Some(v1::StreamSettings { deletion_protection, ..settings(1, "a") });
+    let create = v1::CreateStreamRequest {
+        stream: Some(stream_ref("a")),
+        settings: with_protection(Some(true)),
+        timeout_ms: 0,
+    };
     node.streams().create_stream(create).await.unwrap();
     let delete_after_update = async |protection| {
         let update = v1::UpdateStreamRequest {
@@ -288,7 +300,8 @@ async fn update_is_visible_on_reachable_nodes_on_return() {
         ..Default::default()
     };
     let team_at = async |node: &TestNode| {
-        let response = node.streams().get_stream(v1::GetStreamRequest { stream: Some(stream_ref("a")) }).await;
+        let response =
+            node.streams().get_stream(v1::GetStreamRequest { stream: Some(stream_ref("a")) }).await;
         response.unwrap().into_inner().stream.unwrap().settings.unwrap().labels["team"].clone()
     };
     for (writer, team) in nodes.iter().zip(["one", "two", "three"]) {
@@ -318,10 +331,15 @@ async fn stale_node_does_not_report_stream_not_found() {
     })
     .await;
     assert!(nodes[2].http("POST", "/raft/stop").await.contains("stopped"));
-    let create =
-        v1::CreateStreamRequest { stream: Some(stream_ref("a")), settings: Some(settings(1, "a")), timeout_ms: 0 };
-    wait_until("the others create it", async || nodes[0].streams().create_stream(create.clone()).await.is_ok())
-        .await;
+    let create = v1::CreateStreamRequest {
+        stream: Some(stream_ref("a")),
+        settings: Some(settings(1, "a")),
+        timeout_ms: 0,
+    };
+    wait_until("the others create it", async || {
+        nodes[0].streams().create_stream(create.clone()).await.is_ok()
+    })
+    .await;
     assert_reason(publish().await, CatalogUnavailable, "a stream that ap has not heard of");
 
     assert!(nodes[2].http("POST", "/raft/start").await.contains("started"));

@@ -41,13 +41,16 @@ impl Reader {
         let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
         let responses = node.events().subscribe(outgoing).await.unwrap().into_inner();
         let mut reader = Self { requests, responses, started: v1::SubscribeStarted::default() };
-        let Ok(Response::Started(started)) = reader.next().await else { panic!("the first response must be `Started`") };
+        let Ok(Response::Started(started)) = reader.next().await else {
+            panic!("the first response must be `Started`")
+        };
         reader.started = started;
         reader
     }
 
     pub async fn next(&mut self) -> Result<Response, ApiError> {
-        let response = tokio::time::timeout(TEST_TIMEOUT, self.responses.message()).await.expect("a response in time");
+        let response =
+            tokio::time::timeout(TEST_TIMEOUT, self.responses.message()).await.expect("a response in time");
         response.map(|response| response.expect("the stream stays open").response.unwrap()).map_err(api_error)
     }
 
@@ -215,7 +218,8 @@ async fn half_closed_client_receives_remaining_credit() {
     for value in ["one", "two", "three", "four"] {
         node.publish_values("a", 0, &[value]).await;
     }
-    while let Some(response) = tokio::time::timeout(TEST_TIMEOUT, responses.message()).await.expect("it ends").unwrap()
+    while let Some(response) =
+        tokio::time::timeout(TEST_TIMEOUT, responses.message()).await.expect("it ends").unwrap()
     {
         if let Some(Response::Batch(batch)) = response.response {
             received.push(batch);
@@ -375,7 +379,8 @@ async fn wait_for_cut_off(node: &TestNode, readers: u64) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn disconnects_stalled_reader() {
     let node = TestNode::start_with(|config| {
-        config.limits.slow_reader = meridian_node::config::Span::millis(SLOW_READER_TIMEOUT.as_millis() as u64);
+        config.limits.slow_reader =
+            meridian_node::config::Span::millis(SLOW_READER_TIMEOUT.as_millis() as u64);
         config.limits.subscribers = 1;
     })
     .await;
@@ -445,7 +450,8 @@ impl OpenPublishCall {
 
     async fn send(&mut self, request: v1::PublishBatchesRequest) {
         self.requests.send(request).await.unwrap();
-        let response = tokio::time::timeout(TEST_TIMEOUT, self.responses.message()).await.expect("a response in time");
+        let response =
+            tokio::time::timeout(TEST_TIMEOUT, self.responses.message()).await.expect("a response in time");
         let result = response.expect("the connection stays open").expect("the call stays open").result;
         assert!(matches!(result, Some(v1::publish_batches_response::Result::Published(_))), "{result:?}");
     }

@@ -105,8 +105,10 @@ impl TestNode {
         let _ = meridian_node::log::init(&quiet);
         // Retry, because another process may take a port before the node binds it.
         for _ in 0..10 {
-            let mut nodes: Vec<Self> =
-                founder_configs(names).into_iter().map(|c| Self::format(c, clock.clone(), &configure)).collect();
+            let mut nodes: Vec<Self> = founder_configs(names)
+                .into_iter()
+                .map(|c| Self::format(c, clock.clone(), &configure))
+                .collect();
             let started = nodes.iter_mut().map(async |node| node.try_start().await.then_some(()).ok_or(()));
             if try_join_all(started).await.is_ok() {
                 return nodes;
@@ -189,8 +191,11 @@ impl TestNode {
 
     pub async fn create_stream(&self, stream: &str, partitions: u32) -> v1::Stream {
         let settings = v1::StreamSettings { partitions, ..v1::StreamSettings::default() };
-        let request =
-            v1::CreateStreamRequest { stream: Some(stream_ref(stream)), settings: Some(settings), timeout_ms: 0 };
+        let request = v1::CreateStreamRequest {
+            stream: Some(stream_ref(stream)),
+            settings: Some(settings),
+            timeout_ms: 0,
+        };
         self.streams().create_stream(request).await.unwrap().into_inner().stream.unwrap()
     }
 
@@ -200,7 +205,10 @@ impl TestNode {
     }
 
     /// Publishes one batch in a new `PublishBatches` call.
-    pub async fn publish_batch(&self, request: v1::PublishBatchesRequest) -> Result<v1::PublishedBatch, ApiError> {
+    pub async fn publish_batch(
+        &self,
+        request: v1::PublishBatchesRequest,
+    ) -> Result<v1::PublishedBatch, ApiError> {
         let requests = tokio_stream::once(request.clone());
         let mut responses = self.events().publish_batches(requests).await.unwrap().into_inner();
         let response = match responses.message().await {
@@ -295,7 +303,9 @@ fn endpoint(config: &NodeConfig) -> Endpoint {
 }
 
 pub fn events(channel: Channel) -> EventServiceClient<Channel> {
-    EventServiceClient::new(channel).max_encoding_message_size(MAX_MESSAGE_BYTES).max_decoding_message_size(MAX_MESSAGE_BYTES)
+    EventServiceClient::new(channel)
+        .max_encoding_message_size(MAX_MESSAGE_BYTES)
+        .max_decoding_message_size(MAX_MESSAGE_BYTES)
 }
 
 /// Configurations for a cluster with one founder per region.

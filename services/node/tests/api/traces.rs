@@ -42,7 +42,10 @@ struct ReceivedSpan {
 struct Collector(Arc<Mutex<Vec<ReceivedSpan>>>);
 
 fn string_attribute(attributes: &[KeyValue], key: &str) -> String {
-    let value = attributes.iter().find(|attribute| attribute.key == key).and_then(|attribute| attribute.value.clone());
+    let value = attributes
+        .iter()
+        .find(|attribute| attribute.key == key)
+        .and_then(|attribute| attribute.value.clone());
     match value {
         Some(AnyValue { value: Some(Value::StringValue(text)) }) => text,
         other => panic!("{key} is {other:?}"),

@@ -17,9 +17,9 @@ mod store;
 mod testing;
 
 pub use group::{
-    BootstrapError, CatalogGroup, CatalogHandle, Config, Group, GroupHandle, ConnectError, StaleStateError, FatalHandler,
-    PeerChannels, PlacementGroup, PlacementHandle, ProposeError, RaftServer, RaftRouter, Role, StartError,
-    Status, StrayMessage, DesiredMembersFn, abort,
+    BootstrapError, CatalogGroup, CatalogHandle, Config, ConnectError, DesiredMembersFn, FatalHandler, Group,
+    GroupHandle, PeerChannels, PlacementGroup, PlacementHandle, ProposeError, RaftRouter, RaftServer, Role,
+    StaleStateError, StartError, Status, StrayMessage, abort,
 };
 pub use machine::{StateMachine, UnsupportedError};
 pub use members::QuorumStatus;

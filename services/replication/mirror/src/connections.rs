@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use meridian_types::{NodeId, Seq, ShardId, Timestamp};
 
-use crate::link::{MirrorState, LinkConfig, LinkCore, LinkEffect, LinkInput};
+use crate::link::{LinkConfig, LinkCore, LinkEffect, LinkInput, MirrorState};
 use crate::protocol::RejectReason;
 use crate::stall::StallClock;
 use crate::status::{LinkState, LinkStatus};
@@ -141,7 +141,9 @@ impl Connections {
             ConnectionsInput::MirrorChanged(shard, mirror) => self.on_mirror_state(shard, mirror, now, out),
             ConnectionsInput::Received(id, input) => self.on_message(id, input, now, out),
             ConnectionsInput::Rejected { connection, shard, reason, last_seq, message, holders } => {
-                if self.assignments.get(&shard).is_some_and(|assignment| assignment.connection == connection && assignment.pending_move.is_none()) {
+                if self.assignments.get(&shard).is_some_and(|assignment| {
+                    assignment.connection == connection && assignment.pending_move.is_none()
+                }) {
                     let rejection = LinkInput::Rejected { shard, reason, last_seq, message };
                     if reason == RejectReason::UnknownShard {
                         // The rejection may answer an earlier fetch, and the source may be serving the latest one.
@@ -218,22 +220,35 @@ impl Connections {
         if id == ConnectionId::Main {
             return;
         }
-        let is_assigned = |assignment: &Assignment| assignment.pending_move.map_or(assignment.connection, |(to, _)| to) == id;
-        let shards: Vec<ShardId> =
-            self.assignments.iter().filter(|(_, assignment)| is_assigned(assignment)).map(|(shard, _)| *shard).collect();
+        let is_assigned = |assignment: &Assignment| {
+            assignment.pending_move.map_or(assignment.connection, |(to, _)| to) == id
+        };
+        let shards: Vec<ShardId> = self
+            .assignments
+            .iter()
+            .filter(|(_, assignment)| is_assigned(assignment))
+            .map(|(shard, _)| *shard)
+            .collect();
         for shard in shards {
             self.reassign(shard, ConnectionId::Main, now, now, out);
         }
     }
 
-    fn on_mirror_state(&mut self, shard: ShardId, mirror: MirrorState, now: Timestamp, out: &mut Vec<ConnectionsEffect>) {
+    fn on_mirror_state(
+        &mut self,
+        shard: ShardId,
+        mirror: MirrorState,
+        now: Timestamp,
+        out: &mut Vec<ConnectionsEffect>,
+    ) {
         let assignment = self.assignments.entry(shard).or_insert(Assignment {
             connection: ConnectionId::Main,
             pending_move: None,
             rejected_by: None,
         });
         let (current, is_leader) = (assignment.connection, mirror.leader_epoch.is_some());
-        let previous_durable = self.connections.get(&current).and_then(|connection| connection.core.durable_seq(shard));
+        let previous_durable =
+            self.connections.get(&current).and_then(|connection| connection.core.durable_seq(shard));
         if previous_durable.is_some_and(|previous_durable| mirror.durable > previous_durable) {
             self.record_progress(current, shard, now);
         }
@@ -259,7 +274,9 @@ impl Connections {
         };
         if let LinkInput::Mark(shard, _) | LinkInput::Frames { shard, .. } = &input {
             connection.failures = 0;
-            if let Some(assignment) = self.assignments.get_mut(shard).filter(|assignment| assignment.connection == id) {
+            if let Some(assignment) =
+                self.assignments.get_mut(shard).filter(|assignment| assignment.connection == id)
+            {
                 assignment.rejected_by = None;
             }
         }
@@ -284,7 +301,8 @@ impl Connections {
             return self.reassign(shard, ConnectionId::Main, retry_at, now, out);
         }
         // If the named holders lack the shard too, this source's information is stale.
-        let is_stale = assignment.rejected_by.is_some_and(|(_, since)| now.0 >= since.0 + self.config.stall_ms);
+        let is_stale =
+            assignment.rejected_by.is_some_and(|(_, since)| now.0 >= since.0 + self.config.stall_ms);
         self.step_connection(id, rejection, now, out);
         if holders.is_empty() || is_stale {
             // The main connection eventually fails over to a node that may have fresher information.
@@ -302,10 +320,12 @@ impl Connections {
     /// Picks the holder to fetch a shard from. Avoids the one that last rejected it, then prefers connected holders,
     /// then the least loaded. Returns `None` while all are in backoff.
     fn choose_holder(&self, shard: ShardId, holders: &[NodeId], now: Timestamp) -> Option<NodeId> {
-        let rejected_by = self.assignments.get(&shard).and_then(|assignment| assignment.rejected_by).map(|(node, _)| node);
+        let rejected_by =
+            self.assignments.get(&shard).and_then(|assignment| assignment.rejected_by).map(|(node, _)| node);
         let rank = |node: NodeId| {
             let id = ConnectionId::To(node);
-            let shard_count = self.assignments.values().filter(|assignment| assignment.connection == id).count();
+            let shard_count =
+                self.assignments.values().filter(|assignment| assignment.connection == id).count();
             let is_closed = match self.connections.get(&id).map(|connection| connection.state) {
                 Some(State::Closed(until)) if until > now => return None,
                 Some(State::Closed(_)) | None => true,
@@ -355,8 +375,10 @@ impl Connections {
     fn try_finish_move(&mut self, shard: ShardId, now: Timestamp, out: &mut Vec<ConnectionsEffect>) {
         let Some(assignment) = self.assignments.get_mut(&shard) else { return };
         let Some((to, fetch_at)) = assignment.pending_move else { return };
-        let Some(detached) =
-            self.connections.get_mut(&assignment.connection).and_then(|connection| connection.core.detach(shard))
+        let Some(detached) = self
+            .connections
+            .get_mut(&assignment.connection)
+            .and_then(|connection| connection.core.detach(shard))
         else {
             return;
         };
@@ -388,14 +410,20 @@ impl Connections {
 
     fn close_if_idle(&mut self, id: ConnectionId, now: Timestamp, out: &mut Vec<ConnectionsEffect>) {
         let (ConnectionId::To(node), Some(connection)) = (id, self.connections.get_mut(&id)) else { return };
-        let is_used = |assignment: &Assignment| assignment.connection == id || assignment.pending_move.is_some_and(|(to, _)| to == id);
+        let is_used = |assignment: &Assignment| {
+            assignment.connection == id || assignment.pending_move.is_some_and(|(to, _)| to == id)
+        };
         if self.assignments.values().any(is_used) {
             connection.last_used = now;
-        } else if !matches!(connection.state, State::Closed(_)) && now.0 >= connection.last_used.0 + IDLE_TIMEOUT_MS {
+        } else if !matches!(connection.state, State::Closed(_))
+            && now.0 >= connection.last_used.0 + IDLE_TIMEOUT_MS
+        {
             connection.state = State::Closed(now);
             connection.core.close(now);
             out.push(ConnectionsEffect::Close(node));
-        } else if matches!(connection.state, State::Closed(_)) && now.0 >= connection.last_used.0 + EVICT_AFTER_MS {
+        } else if matches!(connection.state, State::Closed(_))
+            && now.0 >= connection.last_used.0 + EVICT_AFTER_MS
+        {
             let status = connection.core.status(now);
             self.evicted_counts.0 += status.reconnects;
             self.evicted_counts.1 += status.stalls;
@@ -415,7 +443,13 @@ impl Connections {
     }
 
     /// Steps one connection's core, and closes an extra connection if its core asks to reconnect.
-    fn step_connection(&mut self, id: ConnectionId, input: LinkInput, now: Timestamp, out: &mut Vec<ConnectionsEffect>) {
+    fn step_connection(
+        &mut self,
+        id: ConnectionId,
+        input: LinkInput,
+        now: Timestamp,
+        out: &mut Vec<ConnectionsEffect>,
+    ) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         let mut effects = Vec::new();
         connection.core.step(input, now, &mut effects);
@@ -441,9 +475,8 @@ impl Connections {
         let is_active = |id: ConnectionId, connection: &Connection| {
             id == ConnectionId::Main || !matches!(connection.state, State::Closed(_))
         };
-        let extra_connections = self.connections.iter().filter(|(id, connection)| is_active(**id, connection)).count()
-            as u64
-            - 1;
+        let extra_connections =
+            self.connections.iter().filter(|(id, connection)| is_active(**id, connection)).count() as u64 - 1;
         let budget = self.config.credit_bytes;
         let share = budget / (extra_connections + 1);
         let target = |id: ConnectionId, connection: &Connection| match id {
@@ -461,12 +494,15 @@ impl Connections {
         for (id, bytes) in allotments.drain(..) {
             self.step_connection(id, LinkInput::Allot(bytes), now, out);
         }
-        let total_allotted: u64 = self.connections.values().map(|connection| connection.core.allotted()).sum();
+        let total_allotted: u64 =
+            self.connections.values().map(|connection| connection.core.allotted()).sum();
         let mut free = budget.saturating_sub(total_allotted);
         for (&id, connection) in &self.connections {
             let (allotted, target) = (connection.core.allotted(), target(id, connection));
             let extra = target.saturating_sub(allotted).min(free);
-            if extra > 0 || (connection.core.credit_target() < target && allotted > connection.core.credit_target()) {
+            if extra > 0
+                || (connection.core.credit_target() < target && allotted > connection.core.credit_target())
+            {
                 free -= extra;
                 allotments.push((id, (allotted + extra).min(target)));
             }
@@ -500,7 +536,9 @@ impl Connections {
             } else if connection.state == State::Open {
                 total.extra_connections += 1;
             }
-            if id == ConnectionId::Main || self.assignments.values().any(|assignment| assignment.connection == id) {
+            if id == ConnectionId::Main
+                || self.assignments.values().any(|assignment| assignment.connection == id)
+            {
                 states.push(status.state);
                 total.is_lag_known &= status.is_lag_known;
             }

@@ -119,7 +119,10 @@ impl Fixture {
             let is_fetched_elsewhere = |(other, source): (&ConnectionId, &FakeSource)| {
                 *other != id && source.fetched.contains_key(shard)
             };
-            assert!(!self.sources.iter().any(is_fetched_elsewhere), "{shard} is asked for on two connections");
+            assert!(
+                !self.sources.iter().any(is_fetched_elsewhere),
+                "{shard} is asked for on two connections"
+            );
         }
         let source = self.sources.get_mut(&id).unwrap_or_else(|| panic!("{effect:?} on {id:?}, not open"));
         match effect {
@@ -129,7 +132,8 @@ impl Fixture {
                     source.fetched.insert(shard, from.0);
                     ConnectionsInput::Received(id, LinkInput::Mark(shard, mark(FRAME_COUNT)))
                 } else {
-                    let holders = self.holder_hints.clone().unwrap_or(self.holders[index].iter().copied().collect());
+                    let holders =
+                        self.holder_hints.clone().unwrap_or(self.holders[index].iter().copied().collect());
                     let holders = holders.into_iter().filter(|node| *node != source.node).map(NodeId);
                     rejection(id, shard, holders.collect())
                 };
@@ -145,7 +149,8 @@ impl Fixture {
                 self.inbox.push_back(ConnectionsInput::Received(id, LinkInput::Withdrawn(returned as u64)));
             }
             LinkEffect::Ping => {
-                self.inbox.push_back(ConnectionsInput::Received(id, LinkInput::Pong(Duration::from_millis(1))));
+                self.inbox
+                    .push_back(ConnectionsInput::Received(id, LinkInput::Pong(Duration::from_millis(1))));
             }
             LinkEffect::Durable(..) | LinkEffect::Append(..) | LinkEffect::Reconnect => {}
         }
@@ -194,7 +199,9 @@ impl Fixture {
     /// Discards a connection's undelivered messages.
     fn discard_messages(&mut self, id: ConnectionId) {
         self.inbox.retain(|input| match input {
-            ConnectionsInput::Received(other, _) | ConnectionsInput::Rejected { connection: other, .. } => *other != id,
+            ConnectionsInput::Received(other, _) | ConnectionsInput::Rejected { connection: other, .. } => {
+                *other != id
+            }
             _ => true,
         });
     }
@@ -251,7 +258,12 @@ impl Fixture {
     fn run_until_caught_up(&mut self) -> u64 {
         let start = self.now;
         while self.mirrors.iter().any(|(_, durable)| *durable < FRAME_COUNT) {
-            assert!(self.now < start + 60_000, "{:?} after a minute: {:?}", self.mirrors, self.link.assignments);
+            assert!(
+                self.now < start + 60_000,
+                "{:?} after a minute: {:?}",
+                self.mirrors,
+                self.link.assignments
+            );
             if !self.sources.contains_key(&ConnectionId::Main) {
                 self.connect_main(1);
             }
@@ -292,7 +304,10 @@ impl Fixture {
         let pending_bytes: u64 =
             self.mirrors.iter().map(|(appended, durable)| (appended - durable) * self.frame_bytes()).sum();
         let limit = BUDGET + self.frame_bytes() * self.link.connections.len() as u64;
-        assert!(unused_credit as u64 + pending_bytes <= limit, "{unused_credit} may come, {pending_bytes} wait, at most {limit}");
+        assert!(
+            unused_credit as u64 + pending_bytes <= limit,
+            "{unused_credit} may come, {pending_bytes} wait, at most {limit}"
+        );
     }
 
     fn status(&self) -> LinkStatus {
@@ -306,7 +321,14 @@ impl Fixture {
 
 fn rejection(id: ConnectionId, shard: ShardId, holders: Vec<NodeId>) -> ConnectionsInput {
     let (reason, last_seq) = (RejectReason::UnknownShard, Seq::ZERO);
-    ConnectionsInput::Rejected { connection: id, shard, reason, last_seq, message: "it is elsewhere".into(), holders }
+    ConnectionsInput::Rejected {
+        connection: id,
+        shard,
+        reason,
+        last_seq,
+        message: "it is elsewhere".into(),
+        holders,
+    }
 }
 
 #[test]
@@ -314,7 +336,11 @@ fn opens_no_extra_connection_if_main_holds_all_shards() {
     let mut fixture = Fixture::new(&[&[1], &[1], &[1]]);
     fixture.run_until_caught_up();
     assert!(fixture.opened.is_empty());
-    assert_eq!(fixture.link.connections[&ConnectionId::Main].core.allotted(), BUDGET, "it has all the credit");
+    assert_eq!(
+        fixture.link.connections[&ConnectionId::Main].core.allotted(),
+        BUDGET,
+        "it has all the credit"
+    );
 }
 
 #[test]
@@ -353,7 +379,11 @@ fn splits_credit_and_reclaims_it_from_idle_connections() {
     fixture.holders = vec![[1].into(); 3];
     for index in [2, 3] {
         fixture.sources.get_mut(&ConnectionId::To(NodeId(index))).unwrap().fetched.clear();
-        fixture.inbox.push_back(rejection(ConnectionId::To(NodeId(index)), shard(index as u16 - 1), Vec::new()));
+        fixture.inbox.push_back(rejection(
+            ConnectionId::To(NodeId(index)),
+            shard(index as u16 - 1),
+            Vec::new(),
+        ));
     }
     fixture.deliver_messages();
     fixture.advance(IDLE_TIMEOUT_MS - 1_000);
@@ -379,7 +409,11 @@ fn lost_connection_fails_over_to_another_holder() {
     fixture.deliver_messages();
     fixture.push();
     fixture.disconnect(ConnectionId::To(first));
-    assert_eq!(fixture.connection_of(1), ConnectionId::To(first), "what is in hand counts where it came from");
+    assert_eq!(
+        fixture.connection_of(1),
+        ConnectionId::To(first),
+        "what is in hand counts where it came from"
+    );
     fixture.store(1);
     assert_eq!(fixture.connection_of(1), ConnectionId::Main);
     fixture.advance(300);
@@ -453,7 +487,10 @@ fn leaves_source_that_names_no_holders() {
     fixture.holder_hints = Some(Vec::new());
     fixture.inbox.clear();
     fixture.inbox.push_back(rejection(ConnectionId::Main, shard(1), Vec::new()));
-    fixture.inbox.push_back(ConnectionsInput::Received(ConnectionId::Main, LinkInput::Mark(shard(0), mark(FRAME_COUNT))));
+    fixture.inbox.push_back(ConnectionsInput::Received(
+        ConnectionId::Main,
+        LinkInput::Mark(shard(0), mark(FRAME_COUNT)),
+    ));
     fixture.deliver_messages();
     fixture.push();
     fixture.store(0);
@@ -482,7 +519,14 @@ fn fault_moves_with_its_shard() {
     fixture.deliver_messages();
     let (id, shard, last_seq) = (ConnectionId::To(NodeId(2)), shard(1), Seq::ZERO);
     let (reason, message) = (RejectReason::ChainDiffers, "it differs".to_owned());
-    fixture.step(ConnectionsInput::Rejected { connection: id, shard, reason, last_seq, message, holders: Vec::new() });
+    fixture.step(ConnectionsInput::Rejected {
+        connection: id,
+        shard,
+        reason,
+        last_seq,
+        message,
+        holders: Vec::new(),
+    });
     assert_eq!((fixture.status().state, fixture.status().faults.len()), (LinkState::Faulted, 1));
     fixture.disconnect(id);
     for _ in 0..60 {
@@ -506,7 +550,9 @@ fn closes_extra_connections_when_leaving_relay() {
         fixture.step(ConnectionsInput::Retire(NodeId(node)));
     }
     assert!(
-        fixture.sources.is_empty() && fixture.connection_of(1) == ConnectionId::Main && fixture.connection_of(2) == ConnectionId::Main
+        fixture.sources.is_empty()
+            && fixture.connection_of(1) == ConnectionId::Main
+            && fixture.connection_of(2) == ConnectionId::Main
     );
     assert_eq!(fixture.status().reconnects, 1, "the main connection's");
     fixture.run_until_caught_up();

@@ -22,7 +22,13 @@ pub(crate) struct Credit {
 impl Credit {
     /// Creates the credit of a connection that is allotted `bytes`.
     pub fn new(bytes: u64) -> Self {
-        Self { allotted: bytes, target: bytes, owed: to_signed(bytes), needs_withdrawal: false, pending_withdrawal: None }
+        Self {
+            allotted: bytes,
+            target: bytes,
+            owed: to_signed(bytes),
+            needs_withdrawal: false,
+            pending_withdrawal: None,
+        }
     }
 
     /// The connection's current share of the link's budget.

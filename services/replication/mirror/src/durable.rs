@@ -75,7 +75,13 @@ impl DurableMarks {
     }
 
     /// Notifies `waiter` once `required_regions` other regions have frame `seq`, which may be immediately.
-    pub fn notify_when_durable(&self, shard: ShardId, seq: Seq, required_regions: usize, waiter: Box<dyn DurabilityWaiter>) {
+    pub fn notify_when_durable(
+        &self,
+        shard: ShardId,
+        seq: Seq,
+        required_regions: usize,
+        waiter: Box<dyn DurabilityWaiter>,
+    ) {
         let mut registry = self.waiters.lock();
         if self.regions_with(shard, seq).len() >= required_regions {
             drop(registry);
@@ -96,7 +102,9 @@ impl DurableMarks {
             let is_satisfied = |(seq, _): &(Seq, u64), waiting: &mut WaitEntry| {
                 marks.get(waiting.required_regions.saturating_sub(1)).is_some_and(|mark| mark >= seq)
             };
-            ready.extend(waiting.extract_if(..=(*highest, u64::MAX), is_satisfied).map(|(_, waiting)| waiting.waiter));
+            ready.extend(
+                waiting.extract_if(..=(*highest, u64::MAX), is_satisfied).map(|(_, waiting)| waiting.waiter),
+            );
             if waiting.is_empty() {
                 registry.shards.remove(&shard);
             }
@@ -176,7 +184,12 @@ mod tests {
         };
         let wait = |seq, required_regions| {
             let notifications = Arc::new(AtomicU32::new(0));
-            marks_by_shard.notify_when_durable(shard, Seq(seq), required_regions, Box::new(CountingWaiter(notifications.clone(), true)));
+            marks_by_shard.notify_when_durable(
+                shard,
+                Seq(seq),
+                required_regions,
+                Box::new(CountingWaiter(notifications.clone(), true)),
+            );
             move || notifications.load(Ordering::Relaxed)
         };
         let (one, later, both) = (wait(5, 1), wait(6, 1), wait(5, 2));
@@ -197,7 +210,11 @@ mod tests {
             let waiter = CountingWaiter(notifications.clone(), seq % 100 == 0);
             marks_by_shard.notify_when_durable(ShardId::default(), Seq(seq + 1), 1, Box::new(waiter));
         }
-        assert!(marks_by_shard.waiters.lock().count <= MIN_SWEEP_THRESHOLD + 103, "{}", marks_by_shard.waiters.lock().count);
+        assert!(
+            marks_by_shard.waiters.lock().count <= MIN_SWEEP_THRESHOLD + 103,
+            "{}",
+            marks_by_shard.waiters.lock().count
+        );
     }
 
     #[test]
@@ -213,7 +230,13 @@ mod tests {
         marks_by_shard.report(shard, &region, mark(1, 99));
         marks_by_shard.report(shard, &region, mark(2, 9));
         assert_eq!(marks_by_shard.for_shard(shard)[0].1.seq, Seq(10));
-        assert_eq!((marks_by_shard.regions_with(shard, Seq(10)).len(), marks_by_shard.regions_with(shard, Seq(11)).len()), (1, 0));
+        assert_eq!(
+            (
+                marks_by_shard.regions_with(shard, Seq(10)).len(),
+                marks_by_shard.regions_with(shard, Seq(11)).len()
+            ),
+            (1, 0)
+        );
         marks_by_shard.report(shard, &region, mark(3, 4));
         assert_eq!(marks_by_shard.for_shard(shard)[0].1.seq, Seq(4), "a new leadership may hold less");
     }

@@ -94,10 +94,7 @@ pub enum FeedEffect {
         max_bytes: u64,
     },
     /// Send frames to the mirror.
-    Push {
-        shard: ShardId,
-        frames: Vec<Frame>,
-    },
+    Push { shard: ShardId, frames: Vec<Frame> },
     /// Tell the mirror that this much credit is returned.
     Withdrawn(u64),
     /// Send the source's position in a shard.
@@ -279,7 +276,10 @@ impl Feed {
             return reject(
                 reason,
                 mark.seq,
-                format!("{problem}: the source is at frame {}, and the mirror at frame {mirror_end}", mark.seq),
+                format!(
+                    "{problem}: the source is at frame {}, and the mirror at frame {mirror_end}",
+                    mark.seq
+                ),
             );
         }
         self.last_fetch_id += 1;
@@ -306,7 +306,9 @@ impl Feed {
         chain: Result<Option<Chain>, String>,
         out: &mut Vec<FeedEffect>,
     ) {
-        let Some(fetch) = self.fetches.get_mut(&shard).filter(|fetch| fetch.fetch_id == fetch_id) else { return };
+        let Some(fetch) = self.fetches.get_mut(&shard).filter(|fetch| fetch.fetch_id == fetch_id) else {
+            return;
+        };
         let Some(expected) = fetch.chain_before else { return };
         let (mirror_end, last_seq) = (fetch.next.prev(), fetch.mark.seq);
         let rejection = match chain {
@@ -333,7 +335,9 @@ impl Feed {
         frames: Result<Vec<Frame>, String>,
         out: &mut Vec<FeedEffect>,
     ) {
-        let Some(fetch) = self.fetches.get_mut(&shard).filter(|fetch| fetch.fetch_id == fetch_id) else { return };
+        let Some(fetch) = self.fetches.get_mut(&shard).filter(|fetch| fetch.fetch_id == fetch_id) else {
+            return;
+        };
         let (expected, mark, end) = (fetch.next, fetch.mark, fetch.end());
         let contiguous = |frames: &[Frame]| is_contiguous(frames, shard, expected);
         // The read may include frames beyond the known mark. They wait for the next mark.
@@ -385,9 +389,11 @@ impl Feed {
         let is_live = |fetch: &ActiveFetch| fetch.mark.seq.0 - fetch.next.0 < LIVE_LAG_FRAMES;
         let after = self.fetches.iter().filter(|(shard, _)| Some(**shard) > last);
         let before = self.fetches.iter().filter(|(shard, _)| Some(**shard) <= last);
-        let mut candidates = after.chain(before).filter(|(_, fetch)| is_ready(fetch) && is_live(fetch) == live);
+        let mut candidates =
+            after.chain(before).filter(|(_, fetch)| is_ready(fetch) && is_live(fetch) == live);
         let round_robin = live || self.catch_up_reads.is_multiple_of(ROUND_ROBIN_PERIOD);
-        let next = if round_robin { candidates.next() } else { candidates.min_by_key(|(_, fetch)| fetch.hlc) };
+        let next =
+            if round_robin { candidates.next() } else { candidates.min_by_key(|(_, fetch)| fetch.hlc) };
         next.map(|(shard, _)| (*shard, round_robin))
     }
 
@@ -397,8 +403,10 @@ impl Feed {
         if self.reads.len() >= MAX_CONCURRENT_READS || self.pending_withdrawal.is_some() {
             return None;
         }
-        let reserved =
-            self.reads.values().fold(0u64, |sum, requested| sum.saturating_add(*requested.max(&self.max_frame_bytes)));
+        let reserved = self
+            .reads
+            .values()
+            .fold(0u64, |sum, requested| sum.saturating_add(*requested.max(&self.max_frame_bytes)));
         let remaining = u64::try_from(self.credit).ok()?.checked_sub(reserved)?;
         (remaining > 0).then_some(remaining.min(self.chunk_bytes))
     }

@@ -51,7 +51,11 @@ impl Fixture {
                         bytes += frame.encoded_len() as u64;
                         fits
                     });
-                    FeedInput::Read { shard: *shard, fetch_id: *fetch_id, frames: Ok(read.cloned().collect()) }
+                    FeedInput::Read {
+                        shard: *shard,
+                        fetch_id: *fetch_id,
+                        frames: Ok(read.cloned().collect()),
+                    }
                 }
                 _ => {
                     to_mirror.push(effect);
@@ -111,7 +115,11 @@ fn pushes_committed_frames_from_mirror_end() {
         matches!(out[0], FeedEffect::Mark(shard_id, sent) if shard_id == a && sent == mark(7)),
         "the mark comes first"
     );
-    assert_eq!(pushed_frames(&out), frames[3..7], "from where the copy ends to the committed end, no further");
+    assert_eq!(
+        pushed_frames(&out),
+        frames[3..7],
+        "from where the copy ends to the committed end, no further"
+    );
     assert!(fixture.step(FeedInput::Credit(1)).is_empty(), "nothing twice");
     assert_eq!(pushed_frames(&fixture.step(FeedInput::Advanced(a, mark(9)))), frames[7..]);
     assert!(fixture.step(FeedInput::Advanced(a, mark(3))).is_empty(), "a mark does not go back");
@@ -137,8 +145,13 @@ fn rejects_fetch_with_diverged_chain() {
     let mut fixture = Fixture::new([(a, log(a, 1, 5, 10))]);
     fixture.step(FeedInput::Credit(AMPLE_CREDIT));
     let diverged_chain = chain_at(&log(a, 2, 5, 10), 3);
-    let fetch =
-        FeedInput::Fetch { shard: a, from: Seq(4), through: None, chain_before: diverged_chain, mark: Some(mark(5)) };
+    let fetch = FeedInput::Fetch {
+        shard: a,
+        from: Seq(4),
+        through: None,
+        chain_before: diverged_chain,
+        mark: Some(mark(5)),
+    };
     let out = fixture.step(fetch);
     assert_eq!(rejections(&out), [(a, RejectReason::ChainDiffers)]);
     assert!(pushed_frames(&out).is_empty());
@@ -175,9 +188,12 @@ fn corruption_stops_only_affected_shard() {
     fixture.fetch(b, 1, mark(3));
     fixture.defer = true;
     fixture.step(FeedInput::Credit(AMPLE_CREDIT));
-    let Some(FeedEffect::Read { shard: first, fetch_id, .. }) = fixture.deferred.pop() else { panic!("a read") };
+    let Some(FeedEffect::Read { shard: first, fetch_id, .. }) = fixture.deferred.pop() else {
+        panic!("a read")
+    };
     fixture.defer = false;
-    let out = fixture.step(FeedInput::Read { shard: first, fetch_id, frames: Err("bits have flipped".into()) });
+    let out =
+        fixture.step(FeedInput::Read { shard: first, fetch_id, frames: Err("bits have flipped".into()) });
     let other = if first == a { b } else { a };
     assert_eq!(rejections(&out), [(first, RejectReason::Damaged)]);
     assert_eq!(pushed_frames(&out).len(), 3);
@@ -272,7 +288,12 @@ fn prioritises_live_shards_without_starving_others() {
     let count_for = |s| reads.iter().filter(|read| **read == s).count();
     assert_eq!(reads[0], live);
     assert!(count_for(live) > 40, "{}", count_for(live));
-    assert!(count_for(behind) >= 3 && count_for(also_behind) >= 3, "{} and {}", count_for(behind), count_for(also_behind));
+    assert!(
+        count_for(behind) >= 3 && count_for(also_behind) >= 3,
+        "{} and {}",
+        count_for(behind),
+        count_for(also_behind)
+    );
 }
 
 #[test]
@@ -301,7 +322,9 @@ fn reads_two_shards_concurrently_if_credit_allows() {
     let mut fixture = start(AMPLE_CREDIT);
     assert_eq!(reads(&fixture), [(a, 4 * frame_bytes), (b, 4 * frame_bytes)], "and no more than two");
     // The second read completes first, and the waiting shard is read next.
-    let FeedEffect::Read { shard: second, fetch_id, .. } = fixture.deferred.remove(1) else { panic!("a read") };
+    let FeedEffect::Read { shard: second, fetch_id, .. } = fixture.deferred.remove(1) else {
+        panic!("a read")
+    };
     let frames = fixture.logs[&second][..4].to_vec();
     fixture.step(FeedInput::Read { shard: second, fetch_id, frames: Ok(frames) });
     assert_eq!(reads(&fixture).iter().map(|(s, _)| *s).collect::<Vec<_>>(), [a, c], "never two of one shard");
@@ -310,7 +333,9 @@ fn reads_two_shards_concurrently_if_credit_allows() {
     assert!(out.is_empty());
     fixture.deferred.retain(|effect| matches!(effect, FeedEffect::Read { .. }));
     for remaining in [1, 0] {
-        let FeedEffect::Read { shard, fetch_id, from, .. } = fixture.deferred.remove(0) else { panic!("a read") };
+        let FeedEffect::Read { shard, fetch_id, from, .. } = fixture.deferred.remove(0) else {
+            panic!("a read")
+        };
         let frames = fixture.logs[&shard][from.0 as usize - 1..][..2].to_vec();
         fixture.step(FeedInput::Read { shard, fetch_id, frames: Ok(frames) });
         let is_returned = fixture.deferred.iter().any(|effect| matches!(effect, FeedEffect::Withdrawn(_)));
@@ -340,7 +365,8 @@ fn prioritises_oldest_backlog_without_starving_others() {
         fixture.fetch(*shard, 1, mark(count));
     }
     let out = fixture.step(FeedInput::Credit(1000 * frame_bytes));
-    let count_for = |shard| pushed_frames(&out).iter().filter(|frame| frame.header.shard_id() == shard).count();
+    let count_for =
+        |shard| pushed_frames(&out).iter().filter(|frame| frame.header.shard_id() == shard).count();
     let (old, new, newer) = (count_for(old), count_for(new), count_for(newer));
     assert!(old > 2 * new && new >= 70 && newer >= 70, "{old}, {new} and {newer}");
 }
@@ -400,5 +426,8 @@ fn returns_unused_credit_after_reads_finish() {
     assert!(fixture.step(FeedInput::Withdraw(9 * frame)).is_empty());
     let out = fixture.run_deferred();
     assert_eq!((pushed_frames(&out).len(), withdrawn(&out)), (2, Some(0)), "all of it is used");
-    assert!(pushed_frames(&fixture.step(FeedInput::Credit(frame))).len() == 1, "and what comes is used again");
+    assert!(
+        pushed_frames(&fixture.step(FeedInput::Credit(frame))).len() == 1,
+        "and what comes is used again"
+    );
 }

@@ -36,7 +36,11 @@ impl FrameAges {
     /// Records that the log ends at `end`. `now` must come from a monotonic clock.
     pub fn observe(&mut self, end: Seq, now: Timestamp) {
         if self.observations.back().map_or(Seq::ZERO, |observation| observation.last_seq) < end {
-            self.observations.push_back(Observation { last_seq: end, previous_at: self.last_observed, observed_at: now });
+            self.observations.push_back(Observation {
+                last_seq: end,
+                previous_at: self.last_observed,
+                observed_at: now,
+            });
             if self.observations.len() > MAX_OBSERVATIONS {
                 self.merge_closest(now);
             }
@@ -76,7 +80,9 @@ impl FrameAges {
         };
         let age = match max_age {
             Some(max_age) => claimed_age.unwrap_or(0).clamp(min_age, max_age.max(min_age)),
-            None if now.0 + MAX_CLOCK_SKEW_MS >= written_at.0 + min_age => claimed_age.unwrap_or(0).max(min_age),
+            None if now.0 + MAX_CLOCK_SKEW_MS >= written_at.0 + min_age => {
+                claimed_age.unwrap_or(0).max(min_age)
+            }
             None => return None,
         };
         Some(Duration::from_millis(age))

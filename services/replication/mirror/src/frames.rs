@@ -12,10 +12,7 @@ pub enum FramesError {
     Frame(#[from] FrameError),
     /// The number of frames differs from the count in the message.
     #[error("received {received} frames, but {announced} were announced")]
-    Count {
-        received: usize,
-        announced: u32,
-    },
+    Count { received: usize, announced: u32 },
 }
 
 /// Joins frames for the wire.

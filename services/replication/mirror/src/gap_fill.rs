@@ -20,10 +20,10 @@ use tokio::time::{Instant, sleep_until};
 use v1::link_request::Request as Out;
 use v1::link_response::Response as In;
 
-use crate::session_pool::{SessionPool, DialFuture};
 use crate::hello::{NodeIdentity, PeerValidator};
-use crate::search::{QueryOutcome, MissingFrames, SearchStep, FrameSearch};
+use crate::search::{FrameSearch, MissingFrames, QueryOutcome, SearchStep};
 use crate::session::{Dialer, Session, open};
+use crate::session_pool::{DialFuture, SessionPool};
 use crate::sources::{KnownNodes, Source};
 use crate::split_frames;
 
@@ -40,7 +40,12 @@ pub trait DroppedFramesHandler: Send + Sync + 'static {
     fn are_needed(&self, shard: ShardId, run: DroppedRun) -> BoxFuture<'_, bool>;
 
     /// Reports that the mirror continues without `run`. `unreachable_regions` could not be queried for it.
-    fn skip(&self, shard: ShardId, run: DroppedRun, unreachable_regions: Vec<RegionName>) -> BoxFuture<'_, ()>;
+    fn skip(
+        &self,
+        shard: ShardId,
+        run: DroppedRun,
+        unreachable_regions: Vec<RegionName>,
+    ) -> BoxFuture<'_, ()>;
 }
 
 /// Fetches frames that a link's source has dropped from the other nodes that may have them.
@@ -94,10 +99,14 @@ impl GapFillWorkers {
         let has_backlog = self.workers.get(&mirror.id).is_some_and(is_busy);
         let Some(filler) = self.filler.as_ref().filter(|_| has_backlog || frames.iter().any(is_checkpoint))
         else {
-            self.workers.retain(|_, worker| is_busy(worker) || worker.last_used.elapsed() < MISSING_CACHE_TTL);
+            self.workers
+                .retain(|_, worker| is_busy(worker) || worker.last_used.elapsed() < MISSING_CACHE_TTL);
             return mirror.mirror(epoch, frames).await;
         };
-        let worker = self.workers.entry(mirror.id).or_insert_with(|| GapFillWorker::spawn(filler.clone(), mirror.clone()));
+        let worker = self
+            .workers
+            .entry(mirror.id)
+            .or_insert_with(|| GapFillWorker::spawn(filler.clone(), mirror.clone()));
         worker.last_used = Instant::now();
         let batch = FrameBatch { epoch, frames, _in_flight: worker.in_flight.clone() };
         worker.batches.send(batch).is_ok()
@@ -145,7 +154,13 @@ impl MissingCache {
 
 impl GapFiller {
     /// Appends frames in order. If the leadership ends, the rest is dropped and the link fetches it again.
-    async fn append_in_order(&self, mirror: &ShardHandle, epoch: LeaderEpoch, frames: Vec<Frame>, cache: &mut MissingCache) {
+    async fn append_in_order(
+        &self,
+        mirror: &ShardHandle,
+        epoch: LeaderEpoch,
+        frames: Vec<Frame>,
+        cache: &mut MissingCache,
+    ) {
         let mut run = Vec::new();
         for frame in frames {
             if !is_checkpoint(&frame) {
@@ -180,7 +195,8 @@ impl GapFiller {
             mirror.mirror(epoch, vec![checkpoint]).await;
             return None;
         };
-        let sources = if self.dropped_handler.are_needed(shard, run).await { (self.nodes)() } else { Vec::new() };
+        let sources =
+            if self.dropped_handler.are_needed(shard, run).await { (self.nodes)() } else { Vec::new() };
         let mut search = FrameSearch::new(checkpoint, sources, cache.take());
         loop {
             let progress = mirror.progress();
@@ -201,10 +217,11 @@ impl GapFiller {
                     wait_until(&mut mirror.watch(), epoch, |progress| progress.applied >= previous_seq)
                         .await
                         .then_some(())?;
-                    let (last, run) = (checkpoint.header.last_seq(), DroppedRun::from_checkpoint(&checkpoint).ok()?);
+                    let (last, run) =
+                        (checkpoint.header.last_seq(), DroppedRun::from_checkpoint(&checkpoint).ok()?);
                     self.dropped_handler.skip(shard, run, unreachable_regions).await;
-                    let is_appended =
-                        mirror.mirror(epoch, vec![checkpoint]).await && wait_for_frame(&mut mirror.watch(), epoch, last).await;
+                    let is_appended = mirror.mirror(epoch, vec![checkpoint]).await
+                        && wait_for_frame(&mut mirror.watch(), epoch, last).await;
                     is_appended.then_some(())?;
                 }
             }
@@ -232,7 +249,8 @@ impl GapFiller {
     }
 
     fn open(&self, source: &Source) -> DialFuture {
-        let dial = open(self.dialer.clone(), self.identity.clone(), self.peer_validator.clone(), source.clone());
+        let dial =
+            open(self.dialer.clone(), self.identity.clone(), self.peer_validator.clone(), source.clone());
         let with_credit = async move {
             let session = dial.await?;
             session.send(Out::Credit(v1::LinkCredit { bytes: CREDIT_BYTES }));
@@ -259,7 +277,8 @@ async fn fetch_missing(
     }));
     let (mut next, mut end) = (first, last);
     let outcome = loop {
-        let outcome_or = |fallback: QueryOutcome| if next > first { QueryOutcome::Delivered } else { fallback };
+        let outcome_or =
+            |fallback: QueryOutcome| if next > first { QueryOutcome::Delivered } else { fallback };
         if next > end {
             break outcome_or(QueryOutcome::NotFound);
         }
@@ -274,7 +293,8 @@ async fn fetch_missing(
                     return outcome_or(QueryOutcome::Unreachable);
                 };
                 // Discard frames that were still in flight from an earlier fetch.
-                frames.retain(|frame| frame.header.shard_id() == mirror.id && frame.header.last_seq() >= next);
+                frames
+                    .retain(|frame| frame.header.shard_id() == mirror.id && frame.header.last_seq() >= next);
                 let mut run = Vec::new();
                 let mut dropped = None;
                 for frame in frames {
@@ -288,7 +308,8 @@ async fn fetch_missing(
                     }
                 }
                 let is_appended = run.is_empty()
-                    || mirror.mirror(epoch, run).await && wait_for_frame(&mut mirror.watch(), epoch, next.prev()).await;
+                    || mirror.mirror(epoch, run).await
+                        && wait_for_frame(&mut mirror.watch(), epoch, next.prev()).await;
                 session.send(Out::Credit(v1::LinkCredit { bytes }));
                 match dropped {
                     // The new leader fetches the whole range again.
@@ -301,8 +322,12 @@ async fn fetch_missing(
                     None => {}
                 }
             }
-            In::Mark(mark) if is_shard(mark.shard.as_ref(), mirror.id) => end = last.min(Seq(mark.committed_seq)),
-            In::Refused(rejection) if is_shard(rejection.shard.as_ref(), mirror.id) => break outcome_or(QueryOutcome::NotFound),
+            In::Mark(mark) if is_shard(mark.shard.as_ref(), mirror.id) => {
+                end = last.min(Seq(mark.committed_seq))
+            }
+            In::Refused(rejection) if is_shard(rejection.shard.as_ref(), mirror.id) => {
+                break outcome_or(QueryOutcome::NotFound);
+            }
             _ => {}
         }
     };

@@ -11,22 +11,22 @@
 //! shard and read through its reader.
 
 mod connections;
-mod session_pool;
 mod credit;
-mod gap_fill;
-mod origin_probe;
 mod durable;
 mod feed;
 mod frame_ages;
 mod frames;
+mod gap_fill;
 mod hello;
 mod link;
 mod links;
+mod origin_probe;
 mod protocol;
 mod repair;
 mod search;
 mod server;
 mod session;
+mod session_pool;
 mod sources;
 mod stall;
 mod status;
@@ -35,17 +35,17 @@ mod task;
 mod tests_support;
 
 pub use connections::{ConnectionId, Connections, ConnectionsEffect, ConnectionsInput};
-pub use gap_fill::DroppedFramesHandler;
-pub use durable::{DurabilityWaiter, DurableMarks, DurableMark};
+pub use durable::{DurabilityWaiter, DurableMark, DurableMarks};
 pub use feed::{Feed, FeedEffect, FeedInput};
 pub use frame_ages::FrameAges;
 pub use frames::{FramesError, join_frames, split_frames};
+pub use gap_fill::DroppedFramesHandler;
 pub use hello::{NodeIdentity, PeerHello, PeerValidator};
-pub use link::{MirrorState, LinkConfig, LinkCore, LinkEffect, LinkInput};
+pub use link::{LinkConfig, LinkCore, LinkEffect, LinkInput, MirrorState};
 pub use links::{IsPlacedElsewhere, Links, mirror_state};
 pub use protocol::{RejectReason, SourceMark};
 pub use repair::{RepairSources, Repairer};
-pub use server::{RegionPeers, PeerServer};
+pub use server::{PeerServer, RegionPeers};
 pub use session::Dialer;
 pub use sources::{KnownNodes, Source};
 pub use status::{FaultReason, LinkState, LinkStatus, ShardFault};

@@ -67,10 +67,7 @@ pub enum LinkInput {
     /// A mirrored shard is ready, has stored more frames, or has faulted.
     MirrorChanged(ShardId, MirrorState),
     /// Frames arrived and passed their CRC checks.
-    Frames {
-        shard: ShardId,
-        frames: Vec<Frame>,
-    },
+    Frames { shard: ShardId, frames: Vec<Frame> },
     /// The source reports its position in a shard.
     Mark(ShardId, SourceMark),
     /// The source rejected the fetch of a shard.
@@ -192,13 +189,17 @@ impl MirroredShard {
         let is_streaming = matches!(self.fetch, FetchState::Requested { pending_since: None, .. });
         // No source can vouch for an origin that has stopped writing.
         let is_complete = self.mark.is_some_and(|mark| mark.is_complete);
-        self.state.is_follower || (self.source_responded && (self.state.is_past_incarnation || (is_streaming && is_complete)))
+        self.state.is_follower
+            || (self.source_responded && (self.state.is_past_incarnation || (is_streaming && is_complete)))
     }
 
     /// Returns the events and bytes that the source has reported and that are missing here.
     fn lag(&self) -> Totals {
         let (source, local) = (self.mark.unwrap_or_default().totals, self.state.totals);
-        Totals { events: source.events.saturating_sub(local.events), bytes: source.bytes.saturating_sub(local.bytes) }
+        Totals {
+            events: source.events.saturating_sub(local.events),
+            bytes: source.bytes.saturating_sub(local.bytes),
+        }
     }
 
     /// Returns the age of the oldest missing frame, if known. It was written after the mirror's last frame and no later
@@ -367,7 +368,13 @@ impl LinkCore {
         out.push(LinkEffect::Fetch { shard, from: next, chain_before: mirrored.state.chain });
     }
 
-    fn on_mirror_state(&mut self, shard: ShardId, state: MirrorState, now: Timestamp, out: &mut Vec<LinkEffect>) {
+    fn on_mirror_state(
+        &mut self,
+        shard: ShardId,
+        state: MirrorState,
+        now: Timestamp,
+        out: &mut Vec<LinkEffect>,
+    ) {
         if let Some(fault) = &state.fault {
             self.faults.insert(shard, fault.clone());
         }
@@ -433,7 +440,9 @@ impl LinkCore {
             mirrored.behind_since = None;
         }
         if self.connected {
-            let recently_reported = mirrored.last_report.is_some_and(|(_, at)| at <= now && now.0 < at.0 + DURABLE_REPORT_INTERVAL_MS);
+            let recently_reported = mirrored
+                .last_report
+                .is_some_and(|(_, at)| at <= now && now.0 < at.0 + DURABLE_REPORT_INTERVAL_MS);
             if !recently_reported {
                 Self::report_durable(self.config.hosting_incarnation, shard, mirrored, now, out);
             }
@@ -575,7 +584,13 @@ impl LinkCore {
         })
     }
 
-    fn on_frames(&mut self, shard: ShardId, mut frames: Vec<Frame>, now: Timestamp, out: &mut Vec<LinkEffect>) {
+    fn on_frames(
+        &mut self,
+        shard: ShardId,
+        mut frames: Vec<Frame>,
+        now: Timestamp,
+        out: &mut Vec<LinkEffect>,
+    ) {
         let Some(mirrored) = self.shards.get_mut(&shard) else {
             self.credit.release(total_bytes(&frames));
             return;
@@ -592,7 +607,9 @@ impl LinkCore {
         };
         match (&mut mirrored.fetch, mirrored.state.leader_epoch) {
             // The peer is not trusted: non-contiguous frames are discarded, and fetched again once they are missed.
-            (FetchState::Requested { next, pending_since }, Some(epoch)) if is_contiguous(&frames, shard, *next) => {
+            (FetchState::Requested { next, pending_since }, Some(epoch))
+                if is_contiguous(&frames, shard, *next) =>
+            {
                 *next = last.next();
                 *pending_since = None;
                 mirrored.rejected_since = None;
@@ -640,7 +657,14 @@ impl LinkCore {
         }
     }
 
-    fn on_rejected(&mut self, shard: ShardId, reason: RejectReason, last: Seq, message: String, now: Timestamp) {
+    fn on_rejected(
+        &mut self,
+        shard: ShardId,
+        reason: RejectReason,
+        last: Seq,
+        message: String,
+        now: Timestamp,
+    ) {
         let Some(mirrored) = self.shards.get_mut(&shard) else { return };
         if matches!(mirrored.fetch, FetchState::Faulted | FetchState::Moving) {
             // The rejection predates the stop. Fetching again would hand frames to a mirror that accepts none.
@@ -692,7 +716,8 @@ impl LinkCore {
             .shards
             .values()
             .filter(|mirrored| {
-                matches!(mirrored.fetch, FetchState::Requested { pending_since: None, .. }) && mirrored.is_behind()
+                matches!(mirrored.fetch, FetchState::Requested { pending_since: None, .. })
+                    && mirrored.is_behind()
             })
             .map(|mirrored| mirrored.accepted_at.max(self.last_progress))
             .min();
@@ -722,7 +747,8 @@ impl LinkCore {
                 }
             }
             out.push(LinkEffect::Reconnect);
-        } else if !self.shards.values().any(MirroredShard::is_behind) || now.0 >= self.quiet_since.0 + 2 * timeout_ms
+        } else if !self.shards.values().any(MirroredShard::is_behind)
+            || now.0 >= self.quiet_since.0 + 2 * timeout_ms
         {
             self.consecutive_stalls = 0;
             self.quiet_since = now;
@@ -738,11 +764,13 @@ impl LinkCore {
             status.lag_events += lag.events;
             status.lag_bytes += lag.bytes;
             if lag.events > 0 {
-                status.oldest_age = status.oldest_age.zip(mirrored.lag_age(now)).map(|(one, other)| one.max(other));
+                status.oldest_age =
+                    status.oldest_age.zip(mirrored.lag_age(now)).map(|(one, other)| one.max(other));
             }
         }
         let is_stale = now.0 >= self.last_received.0 + STALE_AFTER_MS;
-        status.is_lag_known = self.connected && !is_stale && self.shards.values().all(MirroredShard::is_lag_known);
+        status.is_lag_known =
+            self.connected && !is_stale && self.shards.values().all(MirroredShard::is_lag_known);
         status.faults = self.faults.values().cloned().collect();
         status.state = if !self.faults.is_empty() {
             LinkState::Faulted

@@ -134,7 +134,11 @@ fn fetches_from_end_of_each_mirror() {
     let out = fixture.step(LinkInput::Connected);
     assert_eq!(fetches(&out), [(shard(0), 5, chain_at(&a, 4))], "after what is appended, durable or not");
     assert!(matches!(out[0], LinkEffect::Credit(8_000)));
-    assert_eq!(fetches(&fixture.report_mirror(&b, 0, 0)), [(shard(1), 1, Chain::GENESIS)], "a copy that is opened later");
+    assert_eq!(
+        fetches(&fixture.report_mirror(&b, 0, 0)),
+        [(shard(1), 1, Chain::GENESIS)],
+        "a copy that is opened later"
+    );
     assert!(fetches(&fixture.report_mirror(&b, 0, 0)).is_empty(), "once");
 }
 
@@ -143,7 +147,10 @@ fn fetches_only_once_mirror_has_leader() {
     let a = log(shard(0), 1, 9, 10);
     let mut fixture = Fixture::new();
     fixture.step(LinkInput::Connected);
-    fixture.step(LinkInput::MirrorChanged(shard(0), MirrorState { leader_epoch: None, ..mirror_state(&a, 3, 3) }));
+    fixture.step(LinkInput::MirrorChanged(
+        shard(0),
+        MirrorState { leader_epoch: None, ..mirror_state(&a, 3, 3) },
+    ));
     assert!(fetches(&fixture.advance(2_000, true)).is_empty());
     assert_eq!(fetches(&fixture.report_mirror(&a, 3, 3)), [(shard(0), 4, chain_at(&a, 3))]);
 }
@@ -155,16 +162,27 @@ fn appends_frames_in_order_exactly_once() {
     assert_eq!(appended_frames(&fixture.receive_frames(&a[2..4])), a[2..4]);
     assert!(appended_frames(&fixture.receive_frames(&a[2..4])).is_empty(), "twice");
     assert!(appended_frames(&fixture.receive_frames(&a[6..7])).is_empty(), "with a hole");
-    assert_eq!(appended_frames(&fixture.receive_frames(&a[3..6])), a[4..6], "an earlier question has brought the first already");
+    assert_eq!(
+        appended_frames(&fixture.receive_frames(&a[3..6])),
+        a[4..6],
+        "an earlier question has brought the first already"
+    );
     let with_gap = [a[6].clone(), a[8].clone()];
     assert!(appended_frames(&fixture.receive_frames(&with_gap)).is_empty(), "with a hole inside");
     let foreign_frames = LinkInput::Frames { shard: shard(0), frames: log(shard(7), 1, 7, 10)[6..].to_vec() };
     assert!(appended_frames(&fixture.step(foreign_frames)).is_empty(), "another shard's");
-    assert!(appended_frames(&fixture.receive_frames(&log(shard(5), 1, 1, 10))).is_empty(), "of a shard that nobody asked for");
+    assert!(
+        appended_frames(&fixture.receive_frames(&log(shard(5), 1, 1, 10))).is_empty(),
+        "of a shard that nobody asked for"
+    );
     // All credit is refunded: immediately for discarded frames, and on becoming durable for the rest.
     fixture.report_mirror(&a, 6, 6);
     fixture.advance(100, true);
-    let unused = total_bytes(&a[2..4]) + total_bytes(&a[3..4]) + total_bytes(&a[6..7]) + total_bytes(&with_gap) + 2 * total_bytes(&a[..1]);
+    let unused = total_bytes(&a[2..4])
+        + total_bytes(&a[3..4])
+        + total_bytes(&a[6..7])
+        + total_bytes(&with_gap)
+        + 2 * total_bytes(&a[..1]);
     assert_eq!(fixture.granted, 8_000 + total_bytes(&a[2..6]) + unused);
 }
 
@@ -220,11 +238,17 @@ fn faulted_mirror_drops_frames_and_releases_credit() {
         reason: FaultReason::ChainDiffers,
         message: "differs".into(),
     };
-    fixture.step(LinkInput::MirrorChanged(shard(0), MirrorState { fault: Some(fault.clone()), ..mirror_state(&a, 4, 2) }));
+    fixture.step(LinkInput::MirrorChanged(
+        shard(0),
+        MirrorState { fault: Some(fault.clone()), ..mirror_state(&a, 4, 2) },
+    ));
     assert_eq!(fixture.status().faults.first(), Some(&fault));
     fixture.reject(shard(0), RejectReason::Damaged);
     assert!(appended_frames(&fixture.receive_frames(&a[6..8])).is_empty());
-    fixture.step(LinkInput::MirrorChanged(shard(0), MirrorState { fault: Some(fault), ..mirror_state(&a, 4, 4) }));
+    fixture.step(LinkInput::MirrorChanged(
+        shard(0),
+        MirrorState { fault: Some(fault), ..mirror_state(&a, 4, 4) },
+    ));
     assert!(fetches(&fixture.advance(60_000, true)).is_empty());
     assert_eq!(fixture.granted, 8_000 + total_bytes(&a[2..8]));
 }
@@ -275,7 +299,11 @@ fn refetches_after_reconnect_once_mirror_end_is_known() {
     assert!(fetches(&fixture.advance(500, true)).is_empty());
     assert!(fetches(&fixture.report_mirror(&a, 5, 4)).is_empty(), "appended is not yet durable");
     assert_eq!(fetches(&fixture.report_mirror(&a, 5, 5)), [(shard(0), 6, chain_at(&a, 5))]);
-    assert_eq!(appended_frames(&fixture.receive_frames(&a[4..6])), a[5..6], "what was asked for is what is taken");
+    assert_eq!(
+        appended_frames(&fixture.receive_frames(&a[4..6])),
+        a[5..6],
+        "what was asked for is what is taken"
+    );
     assert!(appended_frames(&fixture.receive_frames(&a[5..6])).is_empty());
     fixture.report_mirror(&a, 6, 6);
     fixture.advance(100, true);
@@ -331,7 +359,11 @@ fn batches_credit_until_threshold_or_next_tick() {
     fixture.report_mirror(&a, 9, 9);
     assert_eq!(fixture.granted, 8_000 + 8 * frame_bytes);
     fixture.advance(100, true);
-    assert_eq!(fixture.granted, 8_000 + 9 * frame_bytes, "but it must not keep the last bytes of a backlog away");
+    assert_eq!(
+        fixture.granted,
+        8_000 + 9 * frame_bytes,
+        "but it must not keep the last bytes of a backlog away"
+    );
 }
 
 #[test]
@@ -346,7 +378,11 @@ fn reports_durable_marks_and_repeats_them_on_reconnect() {
         [expected(3)],
         "the source keeps them in memory alone"
     );
-    assert_eq!(durable_reports(&fixture.report_mirror(&a, 4, 4)), [], "not one by one: a word of its own wakes the source's node");
+    assert_eq!(
+        durable_reports(&fixture.report_mirror(&a, 4, 4)),
+        [],
+        "not one by one: a word of its own wakes the source's node"
+    );
     assert_eq!(durable_reports(&fixture.advance(100, true)), [expected(4)]);
     assert!(durable_reports(&fixture.report_mirror(&a, 5, 4)).is_empty(), "appended is not durable");
     fixture.advance(100, true);
@@ -365,7 +401,11 @@ fn backlog_without_progress_is_a_stall() {
     assert_eq!(reconnects(&fixture.advance(60_000, true)), 0, "nothing to read");
     fixture.step(LinkInput::Mark(shard(0), mark(6)));
     assert_eq!(reconnects(&fixture.advance(9_900, true)), 0);
-    assert_eq!(reconnects(&fixture.advance(100, true)), 1, "within ten seconds of when there was something to read");
+    assert_eq!(
+        reconnects(&fixture.advance(100, true)),
+        1,
+        "within ten seconds of when there was something to read"
+    );
     assert_eq!((fixture.status().stalls, fixture.status().state), (1, LinkState::Stalled));
     fixture.step(LinkInput::Disconnected);
     assert_eq!(fixture.status().reconnects, 1);
@@ -423,7 +463,11 @@ fn doubles_stall_timeout_after_each_stall() {
     fixture.advance(100, true);
     fixture.step(LinkInput::Mark(shard(0), mark(12)));
     assert_eq!(reconnects(&fixture.advance(9_900, true)), 0);
-    assert_eq!(reconnects(&fixture.advance(100, true)), 1, "once nothing is left to read it is watchful again");
+    assert_eq!(
+        reconnects(&fixture.advance(100, true)),
+        1,
+        "once nothing is left to read it is watchful again"
+    );
 }
 
 #[test]
@@ -468,7 +512,10 @@ fn stops_fetch_when_mirror_faults() {
         reason: FaultReason::ChainDiffers,
         message: "it does".into(),
     };
-    let out = fixture.step(LinkInput::MirrorChanged(shard(0), MirrorState { fault: Some(fault), ..mirror_state(&a, 5, 5) }));
+    let out = fixture.step(LinkInput::MirrorChanged(
+        shard(0),
+        MirrorState { fault: Some(fault), ..mirror_state(&a, 5, 5) },
+    ));
     assert!(out.iter().any(|effect| matches!(effect, LinkEffect::Stop(stopped) if *stopped == shard(0))));
     assert_eq!(fixture.status().state, LinkState::Faulted);
 }
@@ -517,7 +564,11 @@ fn reports_backlog_relative_to_source_mark() {
     );
     fixture.receive_frames(&a[10..20]);
     fixture.report_mirror(&a, 20, 19);
-    assert_eq!((fixture.status().lag_events, fixture.status().lag_bytes), (10, 100), "appended is not durable");
+    assert_eq!(
+        (fixture.status().lag_events, fixture.status().lag_bytes),
+        (10, 100),
+        "appended is not durable"
+    );
     assert_eq!(fixture.status().oldest_age, Some(Duration::ZERO), "frame 20 was not there a moment ago");
     fixture.step(LinkInput::Disconnected);
     assert_eq!(fixture.status().lag_events, 10, "what is known stays known");
@@ -547,7 +598,10 @@ fn new_leadership_refetches_from_log_end() {
     assert!(out.iter().any(|effect| matches!(effect, LinkEffect::Stop(_))));
     assert_eq!(fixture.status().state, LinkState::Live, "what another node mirrors is not waited for");
     let epoch = EPOCH.next().next();
-    let out = fixture.step(LinkInput::MirrorChanged(shard(0), MirrorState { leader_epoch: Some(epoch), ..mirror_state(&a, 3, 3) }));
+    let out = fixture.step(LinkInput::MirrorChanged(
+        shard(0),
+        MirrorState { leader_epoch: Some(epoch), ..mirror_state(&a, 3, 3) },
+    ));
     assert_eq!(fetches(&out), [(shard(0), 4, chain_at(&a, 3))]);
     let report = durable_reports(&out)[0].1;
     assert_eq!(
@@ -563,7 +617,10 @@ fn stays_with_source_behind_on_past_incarnation() {
     for is_past_incarnation in [true, false] {
         let a = log(shard(0), 1, 5, 10);
         let mut fixture = Fixture::new();
-        fixture.step(LinkInput::MirrorChanged(shard(0), MirrorState { is_past_incarnation, ..mirror_state(&a, 5, 5) }));
+        fixture.step(LinkInput::MirrorChanged(
+            shard(0),
+            MirrorState { is_past_incarnation, ..mirror_state(&a, 5, 5) },
+        ));
         fixture.step(LinkInput::Connected);
         fixture.reject(shard(0), RejectReason::Behind);
         let (mut fetch_count, mut reconnect_count) = (0, 0);
@@ -580,7 +637,10 @@ fn stays_with_source_behind_on_past_incarnation() {
             }
         }
         if is_past_incarnation {
-            assert!(reconnect_count == 0 && (2..=4).contains(&fetch_count), "turned {reconnect_count} times, asked {fetch_count} times");
+            assert!(
+                reconnect_count == 0 && (2..=4).contains(&fetch_count),
+                "turned {reconnect_count} times, asked {fetch_count} times"
+            );
             assert_eq!(fixture.status().state, LinkState::Live);
         } else {
             assert!(reconnect_count > 0, "one that only lags is turned away from");

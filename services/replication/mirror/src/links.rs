@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 use crate::connections::Connections;
 use crate::gap_fill::{DroppedFramesHandler, GapFiller};
 use crate::hello::{NodeIdentity, PeerValidator};
-use crate::link::{MirrorState, LinkConfig};
+use crate::link::{LinkConfig, MirrorState};
 use crate::session::Dialer;
 use crate::sources::{KnownNodes, SourceSelector};
 use crate::status::{FaultReason, LinkStatus, ShardFault};
@@ -68,7 +68,17 @@ impl Links {
         nodes: KnownNodes,
         is_placed_elsewhere: IsPlacedElsewhere,
     ) -> Self {
-        Self { identity, config, dialer, clock, peer_validator, nodes, is_placed_elsewhere, dropped_handler: None, links: Mutex::default() }
+        Self {
+            identity,
+            config,
+            dialer,
+            clock,
+            peer_validator,
+            nodes,
+            is_placed_elsewhere,
+            dropped_handler: None,
+            links: Mutex::default(),
+        }
     }
 
     /// Makes the links ask all other nodes for frames that a source has dropped. `handler` is told of frames that no
@@ -111,8 +121,10 @@ impl Links {
         };
         let link = LinkTask::new(parts);
         let task = tokio::spawn(link.run(inbox));
-        links
-            .insert(region.clone(), LinkHandle { status: status_rx, events, task, watchers: BTreeMap::new() });
+        links.insert(
+            region.clone(),
+            LinkHandle { status: status_rx, events, task, watchers: BTreeMap::new() },
+        );
     }
 
     /// Starts mirroring a shard from `region`. `is_past` means that its origin no longer writes under this incarnation.
@@ -123,7 +135,8 @@ impl Links {
         if link.watchers.get(&mirror.id).is_some_and(|(was_past, _)| *was_past == is_past) {
             return;
         }
-        let watcher = spawn_watcher(mirror.clone(), is_past, self.is_placed_elsewhere.clone(), link.events.clone());
+        let watcher =
+            spawn_watcher(mirror.clone(), is_past, self.is_placed_elsewhere.clone(), link.events.clone());
         if let Some((_, previous)) = link.watchers.insert(mirror.id, (is_past, watcher)) {
             previous.abort();
         }

@@ -9,7 +9,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_shard::{DamagedRange, RepairVerifier, VerifiedFrames, ReadError, ShardHost};
+use meridian_shard::{DamagedRange, ReadError, RepairVerifier, ShardHost, VerifiedFrames};
 use meridian_storage::FrameKind;
 use meridian_types::{NodeId, Seq, ShardId};
 use meridian_wire::v1;
@@ -55,7 +55,15 @@ impl Repairer {
         peer_validator: PeerValidator,
         sources: RepairSources,
     ) -> Self {
-        Self { host, identity, dialer, peer_validator, sources, sessions: HashMap::new(), unreachable: HashSet::new() }
+        Self {
+            host,
+            identity,
+            dialer,
+            peer_validator,
+            sources,
+            sessions: HashMap::new(),
+            unreachable: HashSet::new(),
+        }
     }
 
     /// Repairs frames as they are quarantined. Never returns.
@@ -121,7 +129,8 @@ impl Repairer {
             }
             match self.fetch_range(&source, &range).await {
                 Ok(verified) => {
-                    let count = self.host.store_repaired(verified).await.map_err(|error| error.to_string())?;
+                    let count =
+                        self.host.store_repaired(verified).await.map_err(|error| error.to_string())?;
                     tracing::warn!(%shard, %first, %last, count, node = %source.node, region = %source.region, "repaired damaged frames");
                     return Ok(Seq(first.0 + count));
                 }
@@ -136,7 +145,8 @@ impl Repairer {
 
     async fn fetch_range(&mut self, source: &Source, range: &DamagedRange) -> Result<VerifiedFrames, String> {
         if !self.sessions.contains_key(&source.node) {
-            let dial = open(self.dialer.clone(), self.identity.clone(), self.peer_validator.clone(), source.clone());
+            let dial =
+                open(self.dialer.clone(), self.identity.clone(), self.peer_validator.clone(), source.clone());
             let dial = tokio::time::timeout(CONNECT_TIMEOUT, dial).await;
             let dial = dial.unwrap_or_else(|_| Err("timed out".to_owned()));
             let session = dial.inspect_err(|_| {

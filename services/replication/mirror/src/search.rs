@@ -85,7 +85,16 @@ impl FrameSearch {
     pub fn new(checkpoint: Frame, sources: Vec<Source>, missing: MissingFrames) -> Self {
         let (responded, unreachable) = Default::default();
         let (shortest, remaining, queries) = (checkpoint.clone(), sources.clone(), checkpoint.header.seq);
-        Self { checkpoint, shortest, sources, remaining, responded, unreachable, missing, requested_seq: queries }
+        Self {
+            checkpoint,
+            shortest,
+            sources,
+            remaining,
+            responded,
+            unreachable,
+            missing,
+            requested_seq: queries,
+        }
     }
 
     /// Returns the missing frames recorded so far, for the next search.
@@ -144,7 +153,8 @@ impl FrameSearch {
             }
             QueryOutcome::Delivered => {
                 // Query this node again first, because it may have more.
-                self.remaining = self.sources.iter().filter(|candidate| **candidate != source).cloned().collect();
+                self.remaining =
+                    self.sources.iter().filter(|candidate| **candidate != source).cloned().collect();
                 self.remaining.push(source.clone());
                 self.shortest = self.checkpoint.clone();
             }
@@ -196,8 +206,10 @@ mod tests {
         nodes: &[(&str, NodeContents)],
         missing: &mut MissingFrames,
     ) -> (BTreeSet<u64>, usize, Vec<SkippedRange>) {
-        let source =
-            |index: usize| Source { region: RegionName::new(nodes[index].0).unwrap(), node: NodeId(index as u32) };
+        let source = |index: usize| Source {
+            region: RegionName::new(nodes[index].0).unwrap(),
+            node: NodeId(index as u32),
+        };
         let sources = (0..nodes.len()).map(source).collect();
         let mut search = FrameSearch::new(checkpoint(first, last), sources, std::mem::take(missing));
         let (mut received, mut next, mut skipped) = (BTreeSet::new(), first, Vec::new());
@@ -209,7 +221,9 @@ mod tests {
                     let outcome = match nodes[source.node.0 as usize].1 {
                         NodeContents::Unreachable => QueryOutcome::Unreachable,
                         NodeContents::Nothing => QueryOutcome::NotFound,
-                        NodeContents::AllBut(dropped_from, dropped_to) if (dropped_from..=dropped_to).contains(&next) => {
+                        NodeContents::AllBut(dropped_from, dropped_to)
+                            if (dropped_from..=dropped_to).contains(&next) =>
+                        {
                             QueryOutcome::Dropped(checkpoint(dropped_from, dropped_to))
                         }
                         NodeContents::AllBut(dropped_from, _) => {
@@ -239,11 +253,17 @@ mod tests {
 
     #[test]
     fn skips_frames_only_after_querying_all_nodes() {
-        let (received, _, skipped) =
-            search(&[("eu", NodeContents::Nothing), ("ap", NodeContents::AllBut(101, 101)), ("sa", NodeContents::AllBut(1, 100))]);
+        let (received, _, skipped) = search(&[
+            ("eu", NodeContents::Nothing),
+            ("ap", NodeContents::AllBut(101, 101)),
+            ("sa", NodeContents::AllBut(1, 100)),
+        ]);
         assert_eq!((received.len(), skipped), (100, vec![]), "one has all");
-        let (received, queries, skipped) =
-            search(&[("eu", NodeContents::AllBut(1, 100)), ("eu", NodeContents::Nothing), ("ap", NodeContents::Unreachable)]);
+        let (received, queries, skipped) = search(&[
+            ("eu", NodeContents::AllBut(1, 100)),
+            ("eu", NodeContents::Nothing),
+            ("ap", NodeContents::Unreachable),
+        ]);
         assert_eq!((received.len(), queries), (0, 3));
         assert_eq!(skipped, [(1, 100, vec!["ap".to_owned()])]);
         assert_eq!(search(&[]).2, [(1, 100, vec![])], "there is nobody else");
@@ -251,8 +271,11 @@ mod tests {
 
     #[test]
     fn skips_only_frames_missing_everywhere() {
-        let (received, _, skipped) =
-            search(&[("eu", NodeContents::AllBut(1, 60)), ("ap", NodeContents::AllBut(40, 80)), ("ap", NodeContents::Unreachable)]);
+        let (received, _, skipped) = search(&[
+            ("eu", NodeContents::AllBut(1, 60)),
+            ("ap", NodeContents::AllBut(40, 80)),
+            ("ap", NodeContents::Unreachable),
+        ]);
         assert_eq!(skipped, [(40, 60, vec![])], "another node of that region has answered");
         let expected: BTreeSet<u64> = (1..40).chain(61..=100).collect();
         assert_eq!(received, expected);
@@ -260,7 +283,11 @@ mod tests {
 
     #[test]
     fn does_not_requery_frames_reported_missing() {
-        let nodes = [("eu", NodeContents::AllBut(1, 60)), ("ap", NodeContents::Nothing), ("sa", NodeContents::Unreachable)];
+        let nodes = [
+            ("eu", NodeContents::AllBut(1, 60)),
+            ("ap", NodeContents::Nothing),
+            ("sa", NodeContents::Unreachable),
+        ];
         let missing = &mut MissingFrames::default();
         let unreachable_regions = || vec!["sa".to_owned()];
         let (_, queries, skipped) = search_for((1, 10), &nodes, missing);

@@ -20,7 +20,7 @@ use v1::link_response::Response as Out;
 
 use crate::hello::{NodeIdentity, PeerHello, PeerValidator};
 use crate::protocol::{RejectReason, SourceMark};
-use crate::{DurableMarks, DurableMark, Feed, FeedEffect, FeedInput, join_frames};
+use crate::{DurableMark, DurableMarks, Feed, FeedEffect, FeedInput, join_frames};
 
 /// How often changed marks are sent. Every tenth time, all marks are sent.
 const MARK_INTERVAL: Duration = Duration::from_millis(100);
@@ -99,7 +99,8 @@ impl v1::peer_service_server::PeerService for PeerServer {
         };
         let peer = self.validate_peer(&hello, &extensions)?;
         let host = self.host.get().cloned().ok_or_else(|| {
-            ApiError::new(Reason::NotReady, "this node has not opened its shards yet").retry_after(MARK_INTERVAL)
+            ApiError::new(Reason::NotReady, "this node has not opened its shards yet")
+                .retry_after(MARK_INTERVAL)
         })?;
         tracing::info!(node = %peer.identity.node, region = %peer.identity.region, "a mirror connected");
 
@@ -170,7 +171,8 @@ impl FeedSession {
                 self.step(input);
             }
             let is_idle = self.pending.is_empty();
-            let accepts_requests = self.pending.len() < MAX_PENDING_RESPONSES && self.reads_in_flight() < MAX_CONCURRENT_READS;
+            let accepts_requests =
+                self.pending.len() < MAX_PENDING_RESPONSES && self.reads_in_flight() < MAX_CONCURRENT_READS;
             tokio::select! {
                 permit = responses.reserve(), if !is_idle => {
                     let Ok(permit) = permit else { break };
@@ -353,9 +355,9 @@ impl FeedSession {
                     let chain = match reader.chain_at(shard, seq) {
                         // A mirror holds only committed frames, so its chain is accepted if the frame was dropped
                         // here.
-                        Ok(None) => {
-                            reader.is_dropped(shard, seq).map(|is_dropped| mirror_chain.filter(|_| is_dropped))
-                        }
+                        Ok(None) => reader
+                            .is_dropped(shard, seq)
+                            .map(|is_dropped| mirror_chain.filter(|_| is_dropped)),
                         chain => chain,
                     };
                     let chain = chain.map_err(|error| error.to_string());
@@ -416,7 +418,8 @@ impl FeedSession {
 
     /// Runs a disk read on the blocking pool and sends the result to the inbox.
     fn spawn_read(&self, read: impl FnOnce(&Reader) -> FeedInput + Send + 'static) {
-        let (inputs, reader, read_guard) = (self.inputs.clone(), self.reader.clone(), self.read_guard.clone());
+        let (inputs, reader, read_guard) =
+            (self.inputs.clone(), self.reader.clone(), self.read_guard.clone());
         tokio::spawn(async move {
             let prefetcher = reader.clone();
             if let Ok(input) = tokio::task::spawn_blocking(move || read(&reader)).await

@@ -39,7 +39,10 @@ impl SourceSelector {
         let (direct, relays): (Vec<_>, Vec<_>) =
             (self.nodes)().into_iter().partition(|source| self.is_direct(source));
         let extra_failures = self.failures.checked_sub(direct.len() + 1);
-        if !relays.is_empty() && (direct.is_empty() || extra_failures.is_some_and(|extra_failures| extra_failures.is_multiple_of(2))) {
+        if !relays.is_empty()
+            && (direct.is_empty()
+                || extra_failures.is_some_and(|extra_failures| extra_failures.is_multiple_of(2)))
+        {
             return round_robin(relays, &mut self.relay_cursor);
         }
         round_robin(direct, &mut self.direct_cursor)
@@ -64,7 +67,9 @@ impl SourceSelector {
 
     /// Looks up `node` among the known nodes of `source`'s region.
     pub fn node_in_same_region(&self, source: &Source, node: NodeId) -> Option<Source> {
-        (self.nodes)().into_iter().find(|candidate| candidate.region == source.region && candidate.node == node)
+        (self.nodes)()
+            .into_iter()
+            .find(|candidate| candidate.region == source.region && candidate.node == node)
     }
 
     /// Returns the number of consecutive failed attempts.

@@ -26,7 +26,13 @@ impl StallClock {
 
     /// Updates a shard's wait state. A shard that is being served shares its connection with others, so their progress
     /// counts for it too.
-    pub fn observe(&mut self, shard: ShardId, wait_state: WaitState, connection_progress: Timestamp, now: Timestamp) {
+    pub fn observe(
+        &mut self,
+        shard: ShardId,
+        wait_state: WaitState,
+        connection_progress: Timestamp,
+        now: Timestamp,
+    ) {
         if wait_state == WaitState::Idle {
             self.waiting_since.remove(&shard);
             return;
@@ -77,7 +83,12 @@ mod tests {
         let mut clock = StallClock::default();
         run(&mut clock, &[(1, WaitState::AwaitingSource, 0)], 1_000, 2_900);
         assert_eq!(clock.total(), Duration::ZERO, "not yet");
-        run(&mut clock, &[(1, WaitState::AwaitingSource, 0), (2, WaitState::AwaitingFrames, 0)], 2_900, 9_100);
+        run(
+            &mut clock,
+            &[(1, WaitState::AwaitingSource, 0), (2, WaitState::AwaitingFrames, 0)],
+            2_900,
+            9_100,
+        );
         assert_eq!(clock.total(), Duration::from_secs(8));
         clock.record_progress(shard(1));
         run(&mut clock, &[(1, WaitState::Idle, 0), (2, WaitState::AwaitingFrames, 0)], 9_100, 10_100);

@@ -125,7 +125,9 @@ impl LinkStatus {
     /// Whether events arrive directly from the origin and without a backlog. A relayed link never qualifies, because
     /// two regions relaying for each other would confirm each other forever.
     pub fn is_up_to_date(&self) -> bool {
-        self.relay.is_none() && self.is_lag_known && self.oldest_age.is_some_and(|oldest| oldest < MAX_IN_FLIGHT_AGE)
+        self.relay.is_none()
+            && self.is_lag_known
+            && self.oldest_age.is_some_and(|oldest| oldest < MAX_IN_FLIGHT_AGE)
     }
 }
 
@@ -135,8 +137,11 @@ mod tests {
 
     #[test]
     fn only_direct_link_without_backlog_is_up_to_date() {
-        let direct =
-            LinkStatus { is_lag_known: true, oldest_age: Some(Duration::from_millis(300)), ..LinkStatus::default() };
+        let direct = LinkStatus {
+            is_lag_known: true,
+            oldest_age: Some(Duration::from_millis(300)),
+            ..LinkStatus::default()
+        };
         assert!(direct.is_up_to_date());
         let relayed = LinkStatus { relay: RegionName::new("ap").ok(), ..direct.clone() };
         let late = LinkStatus { oldest_age: Some(MAX_IN_FLIGHT_AGE), ..direct.clone() };

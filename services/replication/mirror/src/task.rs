@@ -21,9 +21,9 @@ use v1::link_response::Response as In;
 
 use crate::connections::{ConnectionId, Connections, ConnectionsEffect, ConnectionsInput};
 use crate::gap_fill::{GapFillWorkers, GapFiller};
-use crate::origin_probe::OriginProbe;
 use crate::hello::{NodeIdentity, PeerValidator};
-use crate::link::{MirrorState, LinkEffect, LinkInput};
+use crate::link::{LinkEffect, LinkInput, MirrorState};
+use crate::origin_probe::OriginProbe;
 use crate::protocol::{RejectReason, SourceMark};
 use crate::session::{Dialer, Session, describe_status, open};
 use crate::sources::{Source, SourceSelector};
@@ -286,7 +286,10 @@ impl LinkTask {
 
     /// Dials an extra connection to a node in the main connection's region.
     fn dial_extra(&mut self, node: NodeId, max_jitter: Duration) -> Option<ExtraDial> {
-        let source = self.context.sources.node_in_same_region(&self.outbound.get(&ConnectionId::Main)?.source, node)?;
+        let source = self
+            .context
+            .sources
+            .node_in_same_region(&self.outbound.get(&ConnectionId::Main)?.source, node)?;
         self.attempts += 1;
         let attempt = self.attempts;
         self.pending_dials.insert(node, (attempt, source.clone()));
@@ -299,7 +302,8 @@ impl LinkTask {
         if self.origin_probe.is_on_trial() && self.context.connections.is_caught_up() {
             self.origin_probe.on_delivered();
         }
-        let source_region = self.outbound.get(&ConnectionId::Main).map(|outbound| outbound.source.region.clone());
+        let source_region =
+            self.outbound.get(&ConnectionId::Main).map(|outbound| outbound.source.region.clone());
         let relay = source_region.filter(|region| *region != self.context.region);
         self.context.status.send_replace(LinkStatus { relay, ..self.context.connections.status(now) });
     }
@@ -334,7 +338,8 @@ impl LinkTask {
                 // Small frames share a receive buffer with other data, which they would keep alive while cached in the
                 // log's tail.
                 let bytes = message.frames;
-                let bytes = if bytes.len() < COPY_THRESHOLD_BYTES { Bytes::copy_from_slice(&bytes) } else { bytes };
+                let bytes =
+                    if bytes.len() < COPY_THRESHOLD_BYTES { Bytes::copy_from_slice(&bytes) } else { bytes };
                 // A message corrupted in transit is discarded, and fetched again on a new connection.
                 let frames = split_frames(bytes, message.count).map_err(|error| error.to_string())?;
                 if id == ConnectionId::Main {
@@ -365,7 +370,8 @@ impl LinkTask {
                 };
                 let (last_seq, message) = (Seq(rejection.last_seq), rejection.message);
                 let holders = self.valid_holders(id, &rejection.holders);
-                let rejection = ConnectionsInput::Rejected { connection: id, shard, reason, last_seq, message, holders };
+                let rejection =
+                    ConnectionsInput::Rejected { connection: id, shard, reason, last_seq, message, holders };
                 self.context.connections.step(rejection, now, effects);
                 return Ok(());
             }
@@ -385,8 +391,9 @@ impl LinkTask {
         let Some(outbound) = self.outbound.get(&id) else { return Vec::new() };
         let reported = reported.iter().take(MAX_HOLDERS).map(|node| NodeId(*node));
         let others = reported.filter(|node| *node != outbound.source.node);
-        let mut holders: Vec<NodeId> =
-            others.filter(|node| self.context.sources.node_in_same_region(&outbound.source, *node).is_some()).collect();
+        let mut holders: Vec<NodeId> = others
+            .filter(|node| self.context.sources.node_in_same_region(&outbound.source, *node).is_some())
+            .collect();
         holders.sort_unstable();
         holders.dedup();
         holders
@@ -460,7 +467,9 @@ impl LinkTask {
                     leader_epoch: mark.hosting.1.0,
                 }),
                 LinkEffect::Stop(shard) => Out::Stop(v1::StopShard { shard: Some(shard.into()) }),
-                LinkEffect::Ping => Out::Ping(v1::Ping { nonce: self.started_at.elapsed().as_micros() as u64 }),
+                LinkEffect::Ping => {
+                    Out::Ping(v1::Ping { nonce: self.started_at.elapsed().as_micros() as u64 })
+                }
             };
             if let Some(outbound) = self.outbound.get(&id) {
                 // A closed connection is detected on the response stream instead.

@@ -27,11 +27,21 @@ fn mirror_is_prefix_of_origin_and_catches_up() {
     println!("{coverage:?}");
     if count >= SEEDS {
         assert!(coverage.mirrored > count * 20 && coverage.stale_events > count, "{coverage:?}");
-        let crashes_and_cuts = [coverage.source_crashes, coverage.sink_crashes, coverage.cuts, coverage.black_holes];
+        let crashes_and_cuts =
+            [coverage.source_crashes, coverage.sink_crashes, coverage.cuts, coverage.black_holes];
         let other_faults = [coverage.clock_jumps, coverage.lost_reads, coverage.stalls];
-        assert!(crashes_and_cuts.into_iter().chain(other_faults).all(|times| times > count / 10), "{coverage:?}");
+        assert!(
+            crashes_and_cuts.into_iter().chain(other_faults).all(|times| times > count / 10),
+            "{coverage:?}"
+        );
         assert!(coverage.behind > 0 && coverage.overdrawn > count / 10, "{coverage:?}");
-        let extra_connection_cases = [coverage.extra_opened, coverage.extra_lost, coverage.moves, coverage.nodes_down, coverage.withdrawn];
+        let extra_connection_cases = [
+            coverage.extra_opened,
+            coverage.extra_lost,
+            coverage.moves,
+            coverage.nodes_down,
+            coverage.withdrawn,
+        ];
         assert!(extra_connection_cases.into_iter().all(|times| times > count / 10), "{coverage:?}");
     }
 }
@@ -57,5 +67,8 @@ fn same_seed_gives_same_trace() {
         let trace = |seed| Simulation::new(seed, Coverage::default()).run_with_recovery().0;
         assert_eq!(trace(seed), trace(seed), "seed {seed}");
     }
-    assert_ne!(Simulation::new(1, Coverage::default()).run_with_recovery().0, Simulation::new(2, Coverage::default()).run_with_recovery().0);
+    assert_ne!(
+        Simulation::new(1, Coverage::default()).run_with_recovery().0,
+        Simulation::new(2, Coverage::default()).run_with_recovery().0
+    );
 }

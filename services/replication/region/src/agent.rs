@@ -51,7 +51,8 @@ impl RegionAgent {
         durable_marks: Arc<DurableMarks>,
         shards: Arc<dyn ShardCatalog>,
     ) -> (Region, Self) {
-        let (region, events) = Region::new(identity, config, placement, dialer, peer_validator, durable_marks, shards);
+        let (region, events) =
+            Region::new(identity, config, placement, dialer, peer_validator, durable_marks, shards);
         let now = Instant::now();
         let agent = Self {
             region: region.clone(),
@@ -125,7 +126,8 @@ impl RegionAgent {
                     let (region, now) = (self.region.clone(), self.now());
                     self.desired_shards = region.0.shards.desired_shards();
                     let last_heartbeats = self.last_heartbeats.values().cloned();
-                    self.driver = Some(DriverRunner::new(region, self.desired_shards.clone(), last_heartbeats, now));
+                    self.driver =
+                        Some(DriverRunner::new(region, self.desired_shards.clone(), last_heartbeats, now));
                 }
                 Err(error) => tracing::debug!(%error, "the placement group is not ready for its driver yet"),
             }
@@ -139,7 +141,9 @@ impl RegionAgent {
                 self.last_heartbeats.insert(heartbeat.node, (heartbeat.clone(), now));
                 self.step(Input::Heartbeat(heartbeat));
             }
-            AgentEvent::Fenced { node, boot, answers: responses } => self.step(Input::Fenced { node, boot, responses }),
+            AgentEvent::Fenced { node, boot, answers: responses } => {
+                self.step(Input::Fenced { node, boot, responses })
+            }
             AgentEvent::Proposed(true) => self.step(Input::StateChanged),
             AgentEvent::Proposed(false) => self.step(Input::ProposalFailed),
             AgentEvent::Suspect(node) if self.driver.is_some() => self.step(Input::Suspect { node }),

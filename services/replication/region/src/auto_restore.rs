@@ -133,7 +133,9 @@ async fn execute_restore(
     catalog: &CatalogHandle,
     clock: &dyn Clock,
 ) -> Result<(), String> {
-    if let Some((node, witness)) = find_live_suspect(catalog, restore.lost.iter().copied(), RESPONSE_TIMEOUT).await {
+    if let Some((node, witness)) =
+        find_live_suspect(catalog, restore.lost.iter().copied(), RESPONSE_TIMEOUT).await
+    {
         return Err(format!(
             "node {node} was replaced but is still running (node {witness} can reach it); stop node {node}"
         ));
@@ -166,7 +168,8 @@ pub async fn survey_surviving_data(
     timeout: Duration,
 ) -> (Vec<PastIncarnation>, Vec<NodeId>) {
     let candidates = state.possible_holders(restore, non_members);
-    let responses = join_all(candidates.iter().map(|node| query_node_shards(state.cluster(), node, timeout))).await;
+    let responses =
+        join_all(candidates.iter().map(|node| query_node_shards(state.cluster(), node, timeout))).await;
     let mut unreachable = Vec::new();
     let mut reports = Vec::new();
     for (node, response) in candidates.iter().zip(responses) {
@@ -192,7 +195,11 @@ pub async fn find_live_suspect(
 }
 
 /// Computes, for each shard that is or will be past, the longest surviving log and its holders in the region.
-fn summarise_past_shards(catalog: &Catalog, restore: &RestoreRegion, reports: &[v1::ListShardsResponse]) -> Vec<PastIncarnation> {
+fn summarise_past_shards(
+    catalog: &Catalog,
+    restore: &RestoreRegion,
+    reports: &[v1::ListShardsResponse],
+) -> Vec<PastIncarnation> {
     let applied = |shard: &v1::Shard| {
         let shard_ref = v1::ShardRef { origin: shard.origin, number: shard.number };
         let id = ShardId::try_from(&shard_ref).ok()?;
@@ -217,8 +224,8 @@ async fn query_node_shards(
     node: &NodeRow,
     timeout: Duration,
 ) -> Option<v1::ListShardsResponse> {
-    let responses =
-        [&node.peer_address, &node.client_address].map(|address| list_shards_at(cluster, node.id, address).boxed());
+    let responses = [&node.peer_address, &node.client_address]
+        .map(|address| list_shards_at(cluster, node.id, address).boxed());
     let response = tokio::time::timeout(timeout, select_ok(responses)).await;
     response.ok()?.ok().map(|(response, _)| response)
 }

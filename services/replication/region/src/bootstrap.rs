@@ -16,7 +16,9 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use meridian_metadata::catalog::{Catalog, Change, Command, Genesis, MAX_FEATURE_LEVEL, NodeRow, RegionRow};
 use meridian_metadata::placement::{Bootstrap, Join};
-use meridian_metadata::{CatalogHandle, GroupHandle, StateMachine, PeerChannels, PlacementHandle, QuorumStatus};
+use meridian_metadata::{
+    CatalogHandle, GroupHandle, PeerChannels, PlacementHandle, QuorumStatus, StateMachine,
+};
 use meridian_mirror::{NodeIdentity, PeerHello, PeerValidator};
 use meridian_types::{Clock, ClusterUuid, DiskUuid, NodeId, RegionId, RegionName};
 use meridian_wire::v1::peer_service_client::PeerServiceClient;
@@ -81,10 +83,7 @@ impl ClusterPlan {
 pub enum BootstrapError {
     /// A peer rejected this node.
     #[error("node {peer} rejected this node: {error}")]
-    Rejected {
-        peer: NodeId,
-        error: ApiError,
-    },
+    Rejected { peer: NodeId, error: ApiError },
     /// The catalog disagrees with this node's disk or configured regions.
     #[error("{0}")]
     CatalogMismatch(String),
@@ -214,7 +213,9 @@ pub async fn join_cluster(
         let has_listened = start.elapsed() >= plan.founding_delay;
         let outcome = greet_founders(plan, local, peers).await?;
         let may_bootstrap = is_founder && state.cluster().is_none();
-        if matches!(outcome, GreetingOutcome::AllConnected(_)) && state.cluster().is_none() && !std::mem::replace(&mut measured, true)
+        if matches!(outcome, GreetingOutcome::AllConnected(_))
+            && state.cluster().is_none()
+            && !std::mem::replace(&mut measured, true)
         {
             check_round_trips(plan, local, peers).await?;
         }
@@ -433,7 +434,9 @@ async fn until_removed(
         tokio::time::sleep(POLL_INTERVAL).await;
         let state = catalog.state();
         let others = || state.nodes().map(|node| node.id).filter(|node| *node != local.node);
-        let Some(peer) = others().find(|node| *node > last_peer).or_else(|| others().next()) else { continue };
+        let Some(peer) = others().find(|node| *node > last_peer).or_else(|| others().next()) else {
+            continue;
+        };
         last_peer = peer;
         removal_reported = match greet(local, peers, peer).await {
             Err(GreetError::Rejected(error)) if error.reason == Reason::NodeRemoved => {
@@ -496,8 +499,10 @@ pub async fn join_region(
         // The lowest founder gets a head start. One that starts late may find the group bootstrapped.
         let mut is_bootstrapper = is_lowest;
         if is_founder && !is_lowest && start.elapsed() >= LOWEST_FOUNDER_GRACE {
-            let region_peers = || state.nodes().filter(|node| node.region == region.id && node.id != local.node);
-            let queries = region_peers().map(|node| placement.quorum_status_of(node.id, GROUP_STATUS_TIMEOUT));
+            let region_peers =
+                || state.nodes().filter(|node| node.region == region.id && node.id != local.node);
+            let queries =
+                region_peers().map(|node| placement.quorum_status_of(node.id, GROUP_STATUS_TIMEOUT));
             let statuses = region_peers().map(|node| node.id).zip(join_all(queries).await).collect();
             is_bootstrapper = should_bootstrap(local.node, &nodes, &statuses);
         }
@@ -535,7 +540,11 @@ fn region_founders(state: &Catalog, region: &RegionRow) -> Vec<Join> {
 
 /// Whether a founder other than the lowest should bootstrap: no lower founder responds, and no responding node knows of
 /// a group.
-fn should_bootstrap(local: NodeId, founders: &[Join], statuses: &BTreeMap<NodeId, Option<QuorumStatus>>) -> bool {
+fn should_bootstrap(
+    local: NodeId,
+    founders: &[Join],
+    statuses: &BTreeMap<NodeId, Option<QuorumStatus>>,
+) -> bool {
     let has_responded = |node: &NodeId| statuses.get(node).is_some_and(Option::is_some);
     let lower = founders.iter().map(|founder| founder.node).filter(|node| *node < local);
     let is_bootstrapped = statuses.values().flatten().any(|status| !status.voter_sets.is_empty());
@@ -552,7 +561,8 @@ fn check_regions(plan: &ClusterPlan, state: &Catalog) -> Result<(), BootstrapErr
         return Ok(());
     }
     let format_regions = |regions: &BTreeMap<RegionId, (RegionName, u16)>| {
-        let entries = regions.iter().map(|(id, (name, shards))| format!("{id} = {name} with {shards} shards"));
+        let entries =
+            regions.iter().map(|(id, (name, shards))| format!("{id} = {name} with {shards} shards"));
         entries.collect::<Vec<_>>().join(", ")
     };
     Err(BootstrapError::CatalogMismatch(format!(
@@ -612,7 +622,11 @@ fn root_cause(status: &tonic::Status) -> String {
     causes.last().map_or_else(|| status.message().to_owned(), ToString::to_string)
 }
 
-async fn greet(local: &NodeIdentity, peers: &Arc<dyn PeerChannels>, node: NodeId) -> Result<DiskUuid, GreetError> {
+async fn greet(
+    local: &NodeIdentity,
+    peers: &Arc<dyn PeerChannels>,
+    node: NodeId,
+) -> Result<DiskUuid, GreetError> {
     let channel = peers.channel(node).map_err(|error| GreetError::NoResponse(error.to_string()))?;
     let mut client = PeerServiceClient::new(channel);
     let response = tokio::time::timeout(GREET_TIMEOUT, client.greet(local.to_hello())).await;

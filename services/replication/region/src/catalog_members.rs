@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use meridian_metadata::catalog::NodeRow;
-use meridian_metadata::members::{VoterPolicy, DesiredMember};
+use meridian_metadata::members::{DesiredMember, VoterPolicy};
 use meridian_metadata::{CatalogHandle, DesiredMembersFn};
 
 /// Continuously aligns the members of the catalog's Raft group with the nodes listed in the catalog.

@@ -2,10 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use meridian_metadata::driver::{Election as Told, FenceResponse, FenceOutcome, Heartbeat, LeaderReport};
+use meridian_metadata::driver::{
+    Election as DriverElection, FenceOutcome, FenceResponse, Heartbeat, LeaderReport,
+};
 use meridian_metadata::placement::ElectedLeader;
 use meridian_mirror::{join_frames, split_frames};
-use meridian_shard::{Ack, KeyPartitioning, Election, LogPoint, Message, Rejection, ReplicaSet};
+use meridian_shard::{Ack, Election, KeyPartitioning, LogPoint, Message, Rejection, ReplicaSet};
 use meridian_storage::Chain;
 use meridian_types::{
     Boot, Hlc, Lane, LeaderEpoch, LogEnd, LogEpoch, NodeId, Offset, ProducerEpoch, RegionName, Seq,
@@ -23,7 +25,8 @@ fn missing_field(field: &str) -> DecodeError {
 }
 
 pub(crate) fn shard_from_wire(shard: Option<&v1::ShardRef>) -> Result<ShardId, DecodeError> {
-    ShardId::try_from(shard.ok_or_else(|| missing_field("shard"))?).map_err(|error| DecodeError(error.to_string()))
+    ShardId::try_from(shard.ok_or_else(|| missing_field("shard"))?)
+        .map_err(|error| DecodeError(error.to_string()))
 }
 
 fn probe_to_wire(attempt: u32, at: LogPoint) -> v1::ReplicaProbe {
@@ -48,9 +51,18 @@ pub(crate) fn replica_to_wire(shard: ShardId, message: &Message) -> v1::Word {
     let (epoch, payload) = match message {
         Message::Probe { epoch, attempt, point, in_doubt, is_trusted } => {
             let (in_doubt, is_trusted) = (*in_doubt, *is_trusted);
-            (epoch, Word::Probe(v1::ReplicaProbe { doubt: in_doubt, applied: is_trusted, ..probe_to_wire(*attempt, *point) }))
+            (
+                epoch,
+                Word::Probe(v1::ReplicaProbe {
+                    doubt: in_doubt,
+                    applied: is_trusted,
+                    ..probe_to_wire(*attempt, *point)
+                }),
+            )
         }
-        Message::Mismatch { epoch, attempt, leader_point: local_point } => (epoch, Word::Mismatch(probe_to_wire(*attempt, *local_point))),
+        Message::Mismatch { epoch, attempt, leader_point: local_point } => {
+            (epoch, Word::Mismatch(probe_to_wire(*attempt, *local_point)))
+        }
         Message::Match { epoch, attempt, point, end } => {
             let end = end.map(|seq| seq.0);
             (epoch, Word::Match(v1::ReplicaProbe { end, ..probe_to_wire(*attempt, *point) }))
@@ -82,14 +94,20 @@ pub(crate) fn replica_from_wire(payload: v1::ReplicaWord) -> Result<(ShardId, Me
             let v1::ReplicaProbe { attempt, doubt: in_doubt, applied: is_trusted, .. } = probe;
             Message::Probe { epoch, attempt, point: point_from_wire(&probe)?, in_doubt, is_trusted }
         }
-        Word::Mismatch(probe) => Message::Mismatch { epoch, attempt: probe.attempt, leader_point: point_from_wire(&probe)? },
-        Word::Match(probe) => {
-            Message::Match { epoch, attempt: probe.attempt, point: point_from_wire(&probe)?, end: probe.end.map(Seq) }
+        Word::Mismatch(probe) => {
+            Message::Mismatch { epoch, attempt: probe.attempt, leader_point: point_from_wire(&probe)? }
         }
+        Word::Match(probe) => Message::Match {
+            epoch,
+            attempt: probe.attempt,
+            point: point_from_wire(&probe)?,
+            end: probe.end.map(Seq),
+        },
         Word::Frames(frames) => Message::Frames {
             epoch,
             committed: Seq(frames.committed),
-            frames: split_frames(frames.frames, frames.count).map_err(|error| DecodeError(error.to_string()))?,
+            frames: split_frames(frames.frames, frames.count)
+                .map_err(|error| DecodeError(error.to_string()))?,
         },
         Word::Committed(seq) => Message::Committed { epoch, seq: Seq(seq) },
         Word::Flushed(flushed) => {
@@ -185,7 +203,7 @@ pub(crate) fn fenced_from_wire(fenced: &v1::NodeFenced) -> Result<Vec<FenceRespo
     fenced.answers.iter().map(answer).collect()
 }
 
-pub(crate) fn elections_to_wire(elections: &[Told]) -> v1::TellElections {
+pub(crate) fn elections_to_wire(elections: &[DriverElection]) -> v1::TellElections {
     let elections = elections.iter().map(|notice| v1::ToldElection {
         shard: Some(notice.shard.into()),
         epoch: notice.elected.epoch.0,
@@ -197,12 +215,20 @@ pub(crate) fn elections_to_wire(elections: &[Told]) -> v1::TellElections {
     v1::TellElections { elections: elections.collect() }
 }
 
-pub(crate) fn elections_from_wire(notice: &v1::TellElections) -> Result<Vec<(ShardId, Election)>, DecodeError> {
+pub(crate) fn elections_from_wire(
+    notice: &v1::TellElections,
+) -> Result<Vec<(ShardId, Election)>, DecodeError> {
     let election = |notice: &v1::ToldElection| {
         let members = notice.members.iter().copied().map(NodeId).collect();
-        let elected =
-            ElectedLeader { epoch: LeaderEpoch(notice.epoch), node: NodeId(notice.leader), boot: Boot(notice.boot) };
-        Ok((shard_from_wire(notice.shard.as_ref())?, to_election(elected, SetVersion(notice.set_version), members)))
+        let elected = ElectedLeader {
+            epoch: LeaderEpoch(notice.epoch),
+            node: NodeId(notice.leader),
+            boot: Boot(notice.boot),
+        };
+        Ok((
+            shard_from_wire(notice.shard.as_ref())?,
+            to_election(elected, SetVersion(notice.set_version), members),
+        ))
     };
     notice.elections.iter().map(election).collect()
 }
@@ -219,7 +245,11 @@ pub(crate) fn choice_to_wire(choice: KeyPartitioning) -> v1::PartitionChoice {
 }
 
 pub(crate) fn choice_from_wire(choice: v1::PartitionChoice) -> KeyPartitioning {
-    let v1::PartitionChoice { among: assumed_partitions, of: current_partitions, goes_on: continues_sequence } = choice;
+    let v1::PartitionChoice {
+        among: assumed_partitions,
+        of: current_partitions,
+        goes_on: continues_sequence,
+    } = choice;
     KeyPartitioning { assumed_partitions, current_partitions, continues_sequence }
 }
 
@@ -227,8 +257,9 @@ pub(crate) fn choice_from_wire(choice: v1::PartitionChoice) -> KeyPartitioning {
 pub(crate) fn forward_result_to_wire(id: u64, answer: Option<Result<Ack, Rejection>>) -> v1::ForwardAnswer {
     use v1::forward_answer::Answer;
     use v1::forward_reject::Code;
-    let reject =
-        |code: Code, actual, expected| Answer::Reject(v1::ForwardReject { code: code.into(), got: actual, expected });
+    let reject = |code: Code, actual, expected| {
+        Answer::Reject(v1::ForwardReject { code: code.into(), got: actual, expected })
+    };
     let answer = match answer {
         Some(Ok(ack)) => Answer::Ack(v1::ForwardAck {
             lane: Some(ack.lane.into()),
@@ -242,7 +273,9 @@ pub(crate) fn forward_result_to_wire(id: u64, answer: Option<Result<Ack, Rejecti
             reject(Code::ProducerFenced, i32::from(actual.0), i32::from(current.0))
         }
         Some(Err(Rejection::ProducerExpired)) => reject(Code::ProducerExpired, 0, 0),
-        Some(Err(Rejection::OutOfSequence { received: actual, expected })) => reject(Code::OutOfSequence, actual, expected),
+        Some(Err(Rejection::OutOfSequence { received: actual, expected })) => {
+            reject(Code::OutOfSequence, actual, expected)
+        }
         Some(Err(Rejection::PartitionsChanged { partitions, is_next })) => {
             reject(Code::PartitionsChanged, i32::from(is_next), partitions as i32)
         }
@@ -272,7 +305,9 @@ pub(crate) fn forward_result_from_wire(answer: v1::ForwardAnswer) -> Option<Resu
                 Rejection::ProducerFenced { received: epoch(reject.got), current: epoch(reject.expected) }
             }
             Code::ProducerExpired => Rejection::ProducerExpired,
-            Code::OutOfSequence => Rejection::OutOfSequence { received: reject.got, expected: reject.expected },
+            Code::OutOfSequence => {
+                Rejection::OutOfSequence { received: reject.got, expected: reject.expected }
+            }
             Code::PartitionsChanged => {
                 Rejection::PartitionsChanged { partitions: reject.expected as u32, is_next: reject.got != 0 }
             }

@@ -9,7 +9,7 @@ use meridian_types::{NodeId, ShardId, Timestamp};
 use meridian_wire::v1;
 use v1::word::Word;
 
-use crate::convert::{to_election, elections_to_wire};
+use crate::convert::{elections_to_wire, to_election};
 use crate::elections;
 use crate::inputs::AgentEvent;
 use crate::region::Region;
@@ -102,7 +102,9 @@ impl DriverRunner {
                     }
                 });
             }
-            Effect::Announce { node, elections } => inner.send(node, Word::Tell(elections_to_wire(&elections))),
+            Effect::Announce { node, elections } => {
+                inner.send(node, Word::Tell(elections_to_wire(&elections)))
+            }
         }
     }
 }

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use meridian_metadata::driver::{FenceResponse, FenceOutcome};
-use meridian_shard::{Election, FenceResponse as Answer, OpenError, ShardHandle};
+use meridian_metadata::driver::{FenceOutcome, FenceResponse};
+use meridian_shard::{Election, FenceResponse as ShardFenceResponse, OpenError, ShardHandle};
 use meridian_types::{LeaderEpoch, ShardId};
 
 use crate::convert::to_election;
@@ -27,8 +27,10 @@ pub(crate) async fn fence(region: &Region, epochs: Vec<(ShardId, LeaderEpoch)>) 
         }
         let answer = tokio::time::timeout(FENCE_TIMEOUT, handle.fence(epoch)).await.ok()??;
         let outcome = match answer {
-            Answer::Promised { end, doubt_from, .. } => FenceOutcome::Promised { end, unsure_from: doubt_from },
-            Answer::Rejected { promised, .. } => FenceOutcome::Rejected { promised },
+            ShardFenceResponse::Promised { end, doubt_from, .. } => {
+                FenceOutcome::Promised { end, unsure_from: doubt_from }
+            }
+            ShardFenceResponse::Rejected { promised, .. } => FenceOutcome::Rejected { promised },
         };
         Some(FenceResponse { shard, epoch, outcome })
     });

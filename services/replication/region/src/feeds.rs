@@ -65,7 +65,8 @@ impl FollowerFeed {
         let mut sent_commit = Seq::ZERO;
         loop {
             let progress = watch.borrow_and_update().clone();
-            if progress.leader_epoch.is_none_or(|epoch| epoch < self.epoch) && progress.promised > self.epoch {
+            if progress.leader_epoch.is_none_or(|epoch| epoch < self.epoch) && progress.promised > self.epoch
+            {
                 return;
             }
             let (epoch, committed) = (self.epoch, progress.committed);
@@ -115,6 +116,8 @@ impl FollowerFeed {
             return Ok(frames);
         }
         let reader = self.reader.clone();
-        tokio::task::spawn_blocking(move || reader.log(shard, from, CHUNK_BYTES)).await.unwrap_or(Ok(Vec::new()))
+        tokio::task::spawn_blocking(move || reader.log(shard, from, CHUNK_BYTES))
+            .await
+            .unwrap_or(Ok(Vec::new()))
     }
 }

@@ -41,7 +41,11 @@ impl PendingForwards {
     pub fn register(&self, node: NodeId, shard: ShardId) -> (u64, oneshot::Receiver<Result<Ack, Rejection>>) {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let (reply, receiver) = oneshot::channel();
-        self.pending.lock().entry(node).or_default().insert(id, PendingForward { shard, reply, deposed_at: None });
+        self.pending
+            .lock()
+            .entry(node)
+            .or_default()
+            .insert(id, PendingForward { shard, reply, deposed_at: None });
         (id, receiver)
     }
 
@@ -103,7 +107,8 @@ mod tests {
         let (_, mut moved) = forwards.register(OLD_LEADER, shard(1));
         let (id, mut unmoved) = forwards.register(OLD_LEADER, shard(2));
         let mut now = Instant::now();
-        let leader_lookup = |first_leader| move |shard_id| if shard_id == shard(1) { first_leader } else { Some(OLD_LEADER) };
+        let leader_lookup =
+            |first_leader| move |shard_id| if shard_id == shard(1) { first_leader } else { Some(OLD_LEADER) };
         for first_leader in [Some(OLD_LEADER), None, Some(NEW_LEADER), Some(OLD_LEADER), Some(NEW_LEADER)] {
             now += DEPOSED_GRACE;
             forwards.expire_deposed(now, leader_lookup(first_leader), |_| true);

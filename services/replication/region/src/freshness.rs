@@ -29,7 +29,8 @@ impl Region {
     fn is_link_up_to_date(&self, mirror: ShardId, leader: Option<NodeId>) -> bool {
         let links = self.0.links.get().and_then(Weak::upgrade);
         let Some(origin) = links.and_then(|links| links.origin_of(mirror)) else { return false };
-        let regions = leader.map_or_else(|| self.up_to_date_regions(), |leader| self.up_to_date_regions_of(leader));
+        let regions =
+            leader.map_or_else(|| self.up_to_date_regions(), |leader| self.up_to_date_regions_of(leader));
         regions.contains(&origin)
     }
 

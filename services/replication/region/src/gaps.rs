@@ -76,7 +76,8 @@ impl Gap {
     /// Decodes a gap. Returns `None` if it has no lane or an empty range.
     fn from_wire(gap: &v1::RegionGap) -> Option<Self> {
         let lane = Lane::try_from(gap.lane.as_ref()?).ok()?;
-        let unreachable_regions = gap.unasked.iter().filter_map(|name| RegionName::new(name.as_str()).ok()).collect();
+        let unreachable_regions =
+            gap.unasked.iter().filter_map(|name| RegionName::new(name.as_str()).ok()).collect();
         let (first, next) = (Offset(gap.first), Offset(gap.next));
         let (skipped_at, newest) = (Timestamp(gap.since_ms), Timestamp(gap.newest_ms));
         let early = GapCause::DroppedEarly { period: Timestamp(gap.oldest_ms) };
@@ -90,7 +91,11 @@ impl Gap {
         self.next = self.next.max(other.next);
         // For a full disk that keeps dropping events, the latest time counts.
         let never_received = self.cause == GapCause::NeverReceived;
-        self.skipped_at = if never_received { self.skipped_at.min(other.skipped_at) } else { self.skipped_at.max(other.skipped_at) };
+        self.skipped_at = if never_received {
+            self.skipped_at.min(other.skipped_at)
+        } else {
+            self.skipped_at.max(other.skipped_at)
+        };
         self.newest = self.newest.max(other.newest);
         self.unreachable_regions.extend(other.unreachable_regions);
         self.unreachable_regions.sort();
@@ -213,7 +218,10 @@ mod tests {
         assert!(registry.add(vec![gap(1, 20, 31, 150)]), "a later node tells of what is between");
         assert_eq!(summary(&registry), [(1, 10, 40, 100), (2, 20, 30, 300)]);
         let joined = &registry.all()[0];
-        assert_eq!((joined.events(), joined.newest, joined.unreachable_regions.len()), (30, Timestamp(100), 3));
+        assert_eq!(
+            (joined.events(), joined.newest, joined.unreachable_regions.len()),
+            (30, Timestamp(100), 3)
+        );
         assert!(!registry.add(vec![gap(1, 12, 13, 150)]), "it is part of one");
     }
 

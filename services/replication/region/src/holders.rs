@@ -39,11 +39,14 @@ impl Region {
     /// has lost its end does not advance unless it leads, so it is used only if it is the sole member.
     pub fn serves_reads(&self, shard: ShardId) -> bool {
         let (state, local_node) = (self.placement(), self.0.identity.node);
-        let Some(row) = state.shard(shard).filter(|row| row.members.contains(&local_node)) else { return false };
+        let Some(row) = state.shard(shard).filter(|row| row.members.contains(&local_node)) else {
+            return false;
+        };
         let local_replica = self.0.host.get().and_then(|host| host.get(shard));
         // A faulted mirror accepts no more frames.
-        let is_healthy =
-            |progress: Progress| progress.fault.is_none() && (!progress.damaged || progress.leader_epoch.is_some());
+        let is_healthy = |progress: Progress| {
+            progress.fault.is_none() && (!progress.damaged || progress.leader_epoch.is_some())
+        };
         local_replica.is_some_and(|replica| row.members.len() == 1 || is_healthy(replica.progress()))
     }
 }

@@ -5,7 +5,8 @@
 //! and acknowledged, and the placement state machine and its driver decide who leads.
 
 mod agent;
-mod initial_members;
+mod auto_restore;
+mod bootstrap;
 mod catalog_members;
 mod catalog_shards;
 mod convert;
@@ -14,45 +15,44 @@ mod driver_runner;
 mod elections;
 mod feeds;
 mod forward;
-mod bootstrap;
+mod freshness;
 mod gaps;
 mod holders;
 mod incarnation;
+mod initial_members;
 mod inputs;
-mod missed;
 mod membership;
+mod mirror_floor;
+mod missed;
+mod operator_changes;
 mod peer_connection;
 mod presence;
 mod readiness;
 mod region;
-mod auto_restore;
 mod server;
 mod sources;
 mod split_brain;
 #[cfg(test)]
 mod tests_support;
-mod mirror_floor;
-mod freshness;
-mod operator_changes;
 
 pub use agent::RegionAgent;
+pub use auto_restore::{find_live_suspect, run_auto_restore, survey_surviving_data};
+pub use bootstrap::{
+    BootstrapError, ClusterPlan, Founder, join_cluster, join_region, peer_validator, report_feature_level,
+    until_excluded,
+};
 pub use catalog_members::reconcile_catalog_members;
 pub use catalog_shards::CatalogShards;
-pub use bootstrap::{
-    ClusterPlan, Founder, BootstrapError, join_cluster, join_region, report_feature_level, until_excluded,
-    peer_validator,
-};
-pub use gaps::{GapCause, Gap, GapRegistry, SaveGaps};
+pub use gaps::{Gap, GapCause, GapRegistry, SaveGaps};
 pub use holders::Holders;
 pub use incarnation::until_restored;
 pub use inputs::ShardCatalog;
-pub use missed::{GapRecorder, GapStatus};
 pub use membership::reconcile_nodes;
+pub use mirror_floor::mirrored_by_all;
+pub use missed::{GapRecorder, GapStatus};
+pub use operator_changes::PlacementChangeError;
 pub use presence::Presence;
 pub use region::{Region, RegionConfig, Route};
-pub use auto_restore::{run_auto_restore, survey_surviving_data, find_live_suspect};
 pub use server::RegionServer;
 pub use sources::{remote_nodes, repair_sources};
 pub use split_brain::announce_cluster;
-pub use mirror_floor::mirrored_by_all;
-pub use operator_changes::PlacementChangeError;

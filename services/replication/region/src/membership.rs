@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use meridian_metadata::catalog::{self, Catalog, NodeRow};
-use meridian_metadata::members::{VoterPolicy, DesiredMember};
+use meridian_metadata::members::{DesiredMember, VoterPolicy};
 use meridian_metadata::placement::{ChangeMembers, Command, Join, Placement, reply_from_bytes};
 use meridian_metadata::reconcile::required_node_changes;
-use meridian_metadata::{CatalogHandle, PlacementHandle, DesiredMembersFn};
+use meridian_metadata::{CatalogHandle, DesiredMembersFn, PlacementHandle};
 use meridian_types::{Clock, NodeId, RegionName};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -32,7 +32,11 @@ pub async fn reconcile_nodes(
 }
 
 /// Returns the nodes that the group should have. A node known to placement is retained even if the local catalog lags.
-fn desired_members(region: RegionName, placement: PlacementHandle, catalog: CatalogHandle) -> DesiredMembersFn {
+fn desired_members(
+    region: RegionName,
+    placement: PlacementHandle,
+    catalog: CatalogHandle,
+) -> DesiredMembersFn {
     Arc::new(move || members(&region, &placement.state(), &catalog.state()))
 }
 
@@ -150,7 +154,9 @@ mod tests {
         apply(&mut state, catalog::Change::RegisterNode(row(2, old_level)));
         let NodeRow { id: node, disk, peer_address, client_address, .. } = founder;
         let nodes = vec![Join { node, disk, peer_address, client_address }];
-        placement.apply_change(ChangeMembers::Bootstrap(Bootstrap { cluster, region, replication: 1, nodes })).unwrap();
+        placement
+            .apply_change(ChangeMembers::Bootstrap(Bootstrap { cluster, region, replication: 1, nodes }))
+            .unwrap();
         let ids = |placement: &Placement, state: &Catalog| -> Vec<u32> {
             members(&name("eu"), placement, state).into_keys().map(|node| node.0).collect()
         };

@@ -5,14 +5,19 @@ use std::sync::Arc;
 
 use meridian_metadata::CatalogHandle;
 use meridian_metadata::catalog::Catalog;
-use meridian_mirror::{DurableMarks, DurableMark};
+use meridian_mirror::{DurableMark, DurableMarks};
 use meridian_shard::MirroredThrough;
 use meridian_types::{Origin, RegionId, RegionName, Seq};
 
 /// Builds the lookup for the shards that `home` writes. Other origins retain their own shards for this region.
-pub fn mirrored_by_all(home: Origin, catalog: CatalogHandle, durable_marks: Arc<DurableMarks>) -> MirroredThrough {
+pub fn mirrored_by_all(
+    home: Origin,
+    catalog: CatalogHandle,
+    durable_marks: Arc<DurableMarks>,
+) -> MirroredThrough {
     Arc::new(move |shard| {
-        (shard.origin == home).then(|| min_mirrored_seq(&catalog.state(), home.region, &durable_marks.for_shard(shard)))
+        (shard.origin == home)
+            .then(|| min_mirrored_seq(&catalog.state(), home.region, &durable_marks.for_shard(shard)))
     })
 }
 

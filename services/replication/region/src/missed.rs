@@ -18,7 +18,7 @@ use meridian_types::{Clock, Lane, Offset, RegionId, RegionName, Seq, ShardId, Ti
 use meridian_wire::v1::word::Word;
 use parking_lot::Mutex;
 
-use crate::gaps::{self, GapCause, Gap};
+use crate::gaps::{self, Gap, GapCause};
 use crate::region::Region;
 
 /// How long an expired gap stays listed, so that an operator can find out why readers were told of it.
@@ -42,18 +42,26 @@ impl GapStatus {
     /// Evaluates a gap against the retention of region `home`.
     pub fn of(gap: &Gap, state: &Catalog, home: RegionId, now: Timestamp) -> Self {
         let (retention, lane) = (state.retention_policy(gap.lane.stream, home), gap.lane);
-        let trimmed = retention.trimmed.as_ref().map_or(Offset::ZERO, |at| at.next(lane.origin, lane.partition));
+        let trimmed =
+            retention.trimmed.as_ref().map_or(Offset::ZERO, |at| at.next(lane.origin, lane.partition));
         if retention.deleted || trimmed >= gap.next {
             return Self::Obsolete;
         }
-        let is_expired = retention.max_age.is_some_and(|age| now.0 >= gap.newest.0.saturating_add(millis(age)));
+        let is_expired =
+            retention.max_age.is_some_and(|age| now.0 >= gap.newest.0.saturating_add(millis(age)));
         let is_listed = now.0 < gap.skipped_at.0.saturating_add(millis(GAP_LIST_RETENTION));
         if gap.cause != GapCause::NeverReceived {
             // It is unknown when a size limit would have deleted the events.
-            return if is_expired || retention.max_age.is_none() && !is_listed { Self::Obsolete } else { Self::Missed };
+            return if is_expired || retention.max_age.is_none() && !is_listed {
+                Self::Obsolete
+            } else {
+                Self::Missed
+            };
         }
         // If the origin's retention deleted the events, a retention here that is no longer would have too.
-        if is_expired || retains_no_more_than(&retention, &state.retention_policy(lane.stream, lane.origin.region)) {
+        if is_expired
+            || retains_no_more_than(&retention, &state.retention_policy(lane.stream, lane.origin.region))
+        {
             if is_listed { Self::Expired } else { Self::Obsolete }
         } else {
             Self::Missed
@@ -158,7 +166,10 @@ impl GapRecorder {
         }
         let events: u64 = missed.iter().map(|(gap, _)| gap.events()).sum();
         tracing::warn!(%shard, events, lanes = missed.len(), "this region cannot mirror some events, because every other region has already deleted them");
-        let gaps = missed.into_iter().map(|(gap, _)| Gap { unreachable_regions: unreachable_regions.clone(), ..gap }).collect();
+        let gaps = missed
+            .into_iter()
+            .map(|(gap, _)| Gap { unreachable_regions: unreachable_regions.clone(), ..gap })
+            .collect();
         self.publish_gaps(gaps).await;
     }
 
@@ -167,8 +178,9 @@ impl GapRecorder {
         let Some(home) = self.region.0.home() else { return };
         let (state, now) = (self.catalog.state(), self.clock.now());
         let gap = |EarlyDrop { lane, first, next, oldest, newest, .. }| {
-            let cause =
-                GapCause::DroppedEarly { period: period_start(oldest, state.retention_policy(lane.stream, home.region).max_age) };
+            let cause = GapCause::DroppedEarly {
+                period: period_start(oldest, state.retention_policy(lane.stream, home.region).max_age),
+            };
             Gap { lane, first, next, skipped_at: now, newest, unreachable_regions: Vec::new(), cause }
         };
         self.publish_gaps(dropped.into_iter().map(gap).collect()).await;
@@ -180,8 +192,9 @@ impl GapRecorder {
         region.0.broadcast(&Word::Gaps(gaps::to_wire(&gaps)));
         let update = tokio::task::spawn_blocking(move || {
             let home = region.0.home().map(|home| home.region);
-            let is_obsolete =
-                |gap: &Gap| home.is_some_and(|home| GapStatus::of(gap, &state, home, now) == GapStatus::Obsolete);
+            let is_obsolete = |gap: &Gap| {
+                home.is_some_and(|home| GapStatus::of(gap, &state, home, now) == GapStatus::Obsolete)
+            };
             region.gaps().remove_expired(is_obsolete);
             region.gaps().add(gaps)
         });
@@ -200,7 +213,12 @@ impl DroppedFramesHandler for GapRecorder {
         .boxed()
     }
 
-    fn skip(&self, shard: ShardId, run: DroppedRun, unreachable_regions: Vec<RegionName>) -> BoxFuture<'_, ()> {
+    fn skip(
+        &self,
+        shard: ShardId,
+        run: DroppedRun,
+        unreachable_regions: Vec<RegionName>,
+    ) -> BoxFuture<'_, ()> {
         self.record_skip(shard, run, unreachable_regions).boxed()
     }
 }
@@ -249,8 +267,15 @@ mod tests {
         );
         let early = Gap { cause: GapCause::DroppedEarly { period: Timestamp(2 * DAY) }, ..gap.clone() };
         let at = |time| GapStatus::of(&early, &state, RegionId(1), Timestamp(time));
-        assert_eq!([at(3 * DAY - 1), at(3 * DAY)], [GapStatus::Missed, GapStatus::Obsolete], "it was to keep them");
-        assert_eq!(period_start(Timestamp(2 * DAY + 7), Some(Duration::from_millis(DAY))), Timestamp(2 * DAY));
+        assert_eq!(
+            [at(3 * DAY - 1), at(3 * DAY)],
+            [GapStatus::Missed, GapStatus::Obsolete],
+            "it was to keep them"
+        );
+        assert_eq!(
+            period_start(Timestamp(2 * DAY + 7), Some(Duration::from_millis(DAY))),
+            Timestamp(2 * DAY)
+        );
         let mut trimmed = Cursor::start(StreamId(1));
         trimmed.set(lane.origin, lane.partition, Offset(19));
         state.apply(Command::new(Timestamp(2), Change::TrimStream(trimmed.clone()))).unwrap();

@@ -41,7 +41,8 @@ impl Region {
     /// [`PlacementChangeError`] gives the reason.
     pub async fn request_change(&self, change: ChangeMembers) -> Result<(), PlacementChangeError> {
         if let ChangeMembers::Move { to, shard, .. } = change {
-            check_move(shard, self.0.home(), to, self.target_status(to)).map_err(PlacementChangeError::Rejected)?;
+            check_move(shard, self.0.home(), to, self.target_status(to))
+                .map_err(PlacementChangeError::Rejected)?;
         }
         if let ChangeMembers::Remove { node } = change
             && !self.is_dead_beyond_grace(node)
@@ -123,7 +124,11 @@ mod tests {
         let check = |origin, target| check_move(ShardId { origin, no: ShardNo(3) }, home, to, target).err();
         assert_eq!(check(origin(1, 2), TargetStatus::Ready), None);
         assert_eq!(check(origin(1, 2), TargetStatus::Unknown), None, "placement says what it knows of it");
-        assert!(check(origin(1, 2), TargetStatus::Unreachable).expect("refused").contains("node 4 is unreachable"));
+        assert!(
+            check(origin(1, 2), TargetStatus::Unreachable)
+                .expect("refused")
+                .contains("node 4 is unreachable")
+        );
         assert!(check(origin(1, 2), TargetStatus::Full).expect("refused").contains("at its reserve"));
         let past = check(origin(1, 1), TargetStatus::Ready).expect("refused");
         let current_shard = ShardId { origin: origin(1, 2), no: ShardNo(3) };

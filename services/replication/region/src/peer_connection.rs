@@ -96,7 +96,9 @@ impl PeerConnection {
         let mut watch = self.bulk.session.clone();
         let current = match session {
             None => watch.wait_for(Option::is_some).await.ok()?.clone()?,
-            Some(generation) => watch.borrow_and_update().clone().filter(|current| current.generation == generation)?,
+            Some(generation) => {
+                watch.borrow_and_update().clone().filter(|current| current.generation == generation)?
+            }
         };
         current.sender.send(message).await.ok()?;
         Some(current.generation)
@@ -125,7 +127,8 @@ async fn run(connector: Connector, node: NodeId, queue_len: usize, sessions: wat
                 failures = 0;
                 sessions.send_replace(Some(Session { generation, sender }));
                 (connector.on_event)(node, PeerEvent::Connected);
-                let reason = run_until_broken(&connector, node, queue_len, generation, &sessions, responses).await;
+                let reason =
+                    run_until_broken(&connector, node, queue_len, generation, &sessions, responses).await;
                 tracing::info!(%node, reason, "lost the connection to a node in this region");
                 sessions.send_replace(None);
             }

@@ -76,15 +76,27 @@ mod tests {
 
     const DEAD_AFTER: Duration = Duration::from_secs(1);
 
-    fn presence(is_placed: bool, joined_later: bool, heartbeat_age_ms: Option<u64>, listening_for: u64) -> Presence {
+    fn presence(
+        is_placed: bool,
+        joined_later: bool,
+        heartbeat_age_ms: Option<u64>,
+        listening_for: u64,
+    ) -> Presence {
         let heartbeat_age = heartbeat_age_ms.map(Duration::from_millis);
-        PeerObservation { is_placed, joined_later, heartbeat_age, listening_for: Duration::from_secs(listening_for) }.presence(DEAD_AFTER)
+        PeerObservation {
+            is_placed,
+            joined_later,
+            heartbeat_age,
+            listening_for: Duration::from_secs(listening_for),
+        }
+        .presence(DEAD_AFTER)
     }
 
     #[test]
     fn joining_node_is_not_dead() {
         let steps = [(false, None), (false, Some(50)), (true, Some(50))];
-        let states = steps.map(|(is_placed, heartbeat_age)| presence(is_placed, is_placed, heartbeat_age, 900));
+        let states =
+            steps.map(|(is_placed, heartbeat_age)| presence(is_placed, is_placed, heartbeat_age, 900));
         assert_eq!(states, [Presence::Absent, Presence::Joining, Presence::Live]);
         assert_eq!(presence(true, true, None, 900), Presence::Joining, "counted in before it speaks");
         assert_eq!(presence(true, true, Some(1_000), 900), Presence::Dead, "it was there once");

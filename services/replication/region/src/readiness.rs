@@ -19,7 +19,8 @@ impl Region {
             let mut watch = shard.watch();
             while !self.is_placed_elsewhere(shard.id) {
                 let state = self.placement();
-                let is_member = state.shard(shard.id).is_some_and(|row| row.members.contains(&host.local_node()));
+                let is_member =
+                    state.shard(shard.id).is_some_and(|row| row.members.contains(&host.local_node()));
                 let settled = watch.wait_for(|progress| {
                     let is_following = progress.following.is_some() && (progress.caught_up || !is_member);
                     progress.ready || progress.damaged || is_following

@@ -8,7 +8,7 @@ use meridian_metadata::catalog::has_recovered;
 use meridian_metadata::placement::{Placement, ShardRow, majority};
 use meridian_metadata::{GroupHandle, QuorumStatus, Status};
 use meridian_mirror::{
-    Dialer, DurableMarks, DurableMark, Links, RegionPeers, NodeIdentity, PeerHello, PeerValidator,
+    Dialer, DurableMark, DurableMarks, Links, NodeIdentity, PeerHello, PeerValidator, RegionPeers,
 };
 use meridian_shard::{Ack, Message, Peers, Publish, PublishError, Rejection, ShardHandle, ShardHost};
 use meridian_types::{LeaderEpoch, NodeId, Origin, RegionName, Seq, ShardId};
@@ -19,11 +19,11 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Extensions;
 
-use crate::initial_members::InitialMembers;
 use crate::convert::{choice_to_wire, replica_to_wire};
 use crate::feeds::{FollowerFeed, FollowerFeeds};
 use crate::forward::PendingForwards;
 use crate::gaps::{self, GapRegistry};
+use crate::initial_members::InitialMembers;
 use crate::inputs::{AgentEvent, ShardCatalog};
 use crate::peer_connection::{Connector, PeerConnection, PeerEvent};
 
@@ -246,7 +246,10 @@ impl Region {
         let is_led = |shard, row: &ShardRow| {
             let local_progress = progress(shard);
             let placed = row.leader().map(|elected| elected.node);
-            let follows = local_progress.as_ref().and_then(|local_progress| local_progress.following).map(|(node, _)| node);
+            let follows = local_progress
+                .as_ref()
+                .and_then(|local_progress| local_progress.following)
+                .map(|(node, _)| node);
             local_progress.is_some_and(|local_progress| local_progress.leader_epoch.is_some())
                 || follows.or(placed).is_some_and(|node| self.is_responsive(node))
         };
@@ -255,7 +258,8 @@ impl Region {
 
     /// Whether a node has missed fewer than [`MAX_MISSED_HEARTBEATS`] heartbeats.
     fn is_responsive(&self, node: NodeId) -> bool {
-        self.heartbeat_age(node).is_some_and(|age| age < MAX_MISSED_HEARTBEATS * self.0.config.heartbeat_interval)
+        self.heartbeat_age(node)
+            .is_some_and(|age| age < MAX_MISSED_HEARTBEATS * self.0.config.heartbeat_interval)
     }
 
     /// Fails the publishes that were forwarded to nodes that no longer lead.
@@ -291,9 +295,11 @@ impl Region {
         };
         // A stalled node eventually stops reading and may have been replaced, so time out and let the caller route
         // again.
-        let sent =
-            tokio::time::timeout(MAX_MISSED_HEARTBEATS * self.0.config.heartbeat_interval, connection.send_bulk(payload, None))
-                .await;
+        let sent = tokio::time::timeout(
+            MAX_MISSED_HEARTBEATS * self.0.config.heartbeat_interval,
+            connection.send_bulk(payload, None),
+        )
+        .await;
         if !matches!(sent, Ok(Some(_))) {
             self.0.forwards.complete(to, id, None);
             return Err(PublishError::Rejected(Rejection::NotLeader));
@@ -323,7 +329,11 @@ impl Region {
     /// # Errors
     /// The peer is from another cluster, region or incarnation, has another node's certificate, or is rejected by the
     /// catalog.
-    pub fn validate_region_peer(&self, hello: &v1::Hello, extensions: &Extensions) -> Result<NodeId, ApiError> {
+    pub fn validate_region_peer(
+        &self,
+        hello: &v1::Hello,
+        extensions: &Extensions,
+    ) -> Result<NodeId, ApiError> {
         let peer = self.validate_hello(hello, extensions)?;
         peer.check_neighbour(&self.0.identity)?;
         Ok(peer.identity.node)
@@ -333,7 +343,11 @@ impl Region {
     ///
     /// # Errors
     /// As for [`Region::validate_region_peer`], without the region checks.
-    pub fn validate_cluster_peer(&self, hello: &v1::Hello, extensions: &Extensions) -> Result<NodeId, ApiError> {
+    pub fn validate_cluster_peer(
+        &self,
+        hello: &v1::Hello,
+        extensions: &Extensions,
+    ) -> Result<NodeId, ApiError> {
         Ok(self.validate_hello(hello, extensions)?.identity.node)
     }
 
@@ -358,14 +372,22 @@ impl Region {
     /// Returns the `host:port` of each live node of the region that serves Kafka clients.
     pub fn kafka_addresses(&self) -> BTreeMap<NodeId, String> {
         let status = self.0.peer_status.read();
-        let live = status.iter().filter(|(_, status)| status.received_at.elapsed() < self.0.config.dead_after);
+        let live =
+            status.iter().filter(|(_, status)| status.received_at.elapsed() < self.0.config.dead_after);
         let others = live.filter_map(|(node, status)| Some((*node, status.kafka_address.clone()?)));
-        others.chain(self.0.config.kafka_address.clone().map(|address| (self.0.identity.node, address))).collect()
+        others
+            .chain(self.0.config.kafka_address.clone().map(|address| (self.0.identity.node, address)))
+            .collect()
     }
 
     /// Returns the regions that a peer last reported to mirror without a backlog.
     pub(crate) fn up_to_date_regions_of(&self, node: NodeId) -> BTreeSet<RegionName> {
-        self.0.peer_status.read().get(&node).map(|status| status.up_to_date_regions.clone()).unwrap_or_default()
+        self.0
+            .peer_status
+            .read()
+            .get(&node)
+            .map(|status| status.up_to_date_regions.clone())
+            .unwrap_or_default()
     }
 
     /// Whether all live peers that report a catalog revision have reached `revision`.
@@ -544,7 +566,10 @@ impl Peers for ReplicaSender {
         let Some(inner) = self.0.upgrade() else { return };
         let Some(host) = inner.host.get() else { return };
         if let (Some(connection), Some(handle)) = (inner.connection(to), host.get(shard)) {
-            inner.feeds.start(to, FollowerFeed { shard: handle, reader: host.reader(), connection, epoch, last_sent });
+            inner.feeds.start(
+                to,
+                FollowerFeed { shard: handle, reader: host.reader(), connection, epoch, last_sent },
+            );
         }
     }
 
@@ -574,13 +599,22 @@ mod tests {
     fn batch_lookup_is_unsupported_by_first_release_leaders() {
         let status = |catalog_revision| {
             let (received_at, up_to_date_regions) = (Instant::now(), BTreeSet::new());
-            PeerStatus { received_at, is_disk_full: false, catalog_revision, up_to_date_regions, kafka_address: None }
+            PeerStatus {
+                received_at,
+                is_disk_full: false,
+                catalog_revision,
+                up_to_date_regions,
+                kafka_address: None,
+            }
         };
         let mut region = BTreeMap::from([(NodeId(1), status(Some(7))), (NodeId(2), status(None))]);
         assert!(supports_batch_lookup(&Route::Remote(NodeId(1)), &region));
         assert!(!supports_batch_lookup(&Route::Remote(NodeId(2)), &region));
         assert!(!supports_batch_lookup(&Route::NoLeader, &region), "the election may be the old one's");
         region.insert(NodeId(2), status(Some(7)));
-        assert!(supports_batch_lookup(&Route::Remote(NodeId(2)), &region) && supports_batch_lookup(&Route::NoLeader, &region));
+        assert!(
+            supports_batch_lookup(&Route::Remote(NodeId(2)), &region)
+                && supports_batch_lookup(&Route::NoLeader, &region)
+        );
     }
 }

@@ -85,7 +85,11 @@ impl v1::region_service_server::RegionService for RegionServer {
 }
 
 /// Handles a peer's messages until the stream ends or breaks.
-async fn receive_messages(region: &Region, node: NodeId, mut messages: Streaming<v1::Word>) -> Result<(), String> {
+async fn receive_messages(
+    region: &Region,
+    node: NodeId,
+    mut messages: Streaming<v1::Word>,
+) -> Result<(), String> {
     loop {
         let payload = match messages.message().await {
             Ok(Some(v1::Word { word: Some(payload) })) => payload,
@@ -123,7 +127,16 @@ async fn handle_message(region: &Region, node: NodeId, payload: Word) -> Result<
             let heartbeat = convert::heartbeat_from_wire(&heartbeat)?;
             if heartbeat.node == node {
                 let (received_at, is_disk_full) = (Instant::now(), heartbeat.disk_full);
-                inner.record_heartbeat(node, PeerStatus { received_at, is_disk_full, catalog_revision, up_to_date_regions, kafka_address });
+                inner.record_heartbeat(
+                    node,
+                    PeerStatus {
+                        received_at,
+                        is_disk_full,
+                        catalog_revision,
+                        up_to_date_regions,
+                        kafka_address,
+                    },
+                );
                 let _ = inner.events.send(AgentEvent::Heartbeat(heartbeat));
             }
         }
@@ -138,7 +151,10 @@ async fn handle_message(region: &Region, node: NodeId, payload: Word) -> Result<
             tokio::spawn(async move {
                 let answers = elections::fence(&region, epochs).await;
                 let identity = &region.0.identity;
-                region.0.send(node, Word::Fenced(convert::fenced_to_wire(identity.node, identity.boot, &answers)));
+                region.0.send(
+                    node,
+                    Word::Fenced(convert::fenced_to_wire(identity.node, identity.boot, &answers)),
+                );
             });
         }
         Word::Fenced(fenced) => {
@@ -166,7 +182,12 @@ async fn handle_message(region: &Region, node: NodeId, payload: Word) -> Result<
 }
 
 /// Enqueues a forwarded batch at its shard in message order, and sends the result asynchronously.
-async fn handle_forwarded_publish(region: &Region, host: &ShardHost, from: NodeId, publish: v1::ForwardPublish) {
+async fn handle_forwarded_publish(
+    region: &Region,
+    host: &ShardHost,
+    from: NodeId,
+    publish: v1::ForwardPublish,
+) {
     let id = publish.id;
     let pending = match decode_publish(publish) {
         Ok(publish) => match host.local_shard(publish.stream, publish.partition) {

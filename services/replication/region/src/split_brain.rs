@@ -16,7 +16,10 @@ use meridian_types::{ClusterUuid, NodeId};
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns a node of the existing `cluster` that has called this node's address and expected another disk there.
-pub(crate) fn existing_member(cluster: ClusterUuid, group: &GroupHandle<impl StateMachine>) -> Option<NodeId> {
+pub(crate) fn existing_member(
+    cluster: ClusterUuid,
+    group: &GroupHandle<impl StateMachine>,
+) -> Option<NodeId> {
     let stray = *group.stray_messages().borrow();
     stray.filter(|stray| stray.cluster == cluster).map(|stray| stray.from)
 }

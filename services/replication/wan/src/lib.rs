@@ -57,7 +57,11 @@ impl WanConnector {
     ///
     /// # Errors
     /// The connection fails.
-    pub async fn connect(&self, authority: &str, receive_buffer_bytes: Option<usize>) -> io::Result<WanStream> {
+    pub async fn connect(
+        &self,
+        authority: &str,
+        receive_buffer_bytes: Option<usize>,
+    ) -> io::Result<WanStream> {
         let tcp = dial(authority, receive_buffer_bytes).await;
         if !self.round_trip.is_zero() {
             // A refused connection also takes a round trip.

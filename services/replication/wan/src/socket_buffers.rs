@@ -94,8 +94,11 @@ where
     let bytes = bytes.min(MAX_BUFFER_BYTES);
     let (limit, autotune_max) = (read_sysctl(buffer.limit, 0), read_sysctl(buffer.autotune_sysctl, 2));
     // Setting a size disables autotuning.
-    let is_larger =
-        |cap: usize| autotune_max.is_none_or(|autotune_max| exceeds_autotuning(bytes.min(cap), buffer.overhead_factor, autotune_max));
+    let is_larger = |cap: usize| {
+        autotune_max.is_none_or(|autotune_max| {
+            exceeds_autotuning(bytes.min(cap), buffer.overhead_factor, autotune_max)
+        })
+    };
     if is_larger(usize::MAX) && setsockopt(socket, buffer.force, &bytes).is_ok() {
         return;
     }
@@ -152,7 +155,10 @@ mod tests {
         enlarge_send_buffer(&listener, BYTES);
         let enlarged = getsockopt(&pair(&listener).1, SndBuf).unwrap();
         let limit = read_sysctl("core/wmem_max", 0).unwrap();
-        assert!(enlarged >= default_size && (enlarged == default_size || enlarged >= BYTES.min(limit)), "{default_size} {enlarged}");
+        assert!(
+            enlarged >= default_size && (enlarged == default_size || enlarged >= BYTES.min(limit)),
+            "{default_size} {enlarged}"
+        );
     }
 
     #[test]
@@ -167,7 +173,10 @@ mod tests {
         enlarge_receive_buffer(&socket, BYTES);
         let enlarged = getsockopt(&socket, RcvBuf).unwrap();
         let limit = read_sysctl("core/rmem_max", 0).unwrap();
-        assert!(enlarged >= default_size && (enlarged == default_size || enlarged >= BYTES.min(limit)), "{default_size} {enlarged}");
+        assert!(
+            enlarged >= default_size && (enlarged == default_size || enlarged >= BYTES.min(limit)),
+            "{default_size} {enlarged}"
+        );
     }
 
     #[test]
@@ -182,7 +191,10 @@ mod tests {
             written += bytes;
         }
         // A receiver that has read nothing has only a small buffer.
-        assert!((MAX_UNSENT_BYTES as usize / 2..8 * MAX_UNSENT_BYTES as usize).contains(&written), "{written}");
+        assert!(
+            (MAX_UNSENT_BYTES as usize / 2..8 * MAX_UNSENT_BYTES as usize).contains(&written),
+            "{written}"
+        );
     }
 
     #[test]

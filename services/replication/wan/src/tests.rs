@@ -29,7 +29,10 @@ async fn bytes_arrive_half_a_round_trip_later_in_each_direction() {
     remote.write_all(b"pong").await.unwrap();
     local.read_exact(&mut buffer).await.unwrap();
     let round_trip = start.elapsed();
-    assert!(round_trip >= 2 * ONE_WAY_DELAY && round_trip <= 2 * ONE_WAY_DELAY + Duration::from_millis(4), "{round_trip:?}");
+    assert!(
+        round_trip >= 2 * ONE_WAY_DELAY && round_trip <= 2 * ONE_WAY_DELAY + Duration::from_millis(4),
+        "{round_trip:?}"
+    );
     assert_eq!(&buffer, b"pong");
 }
 
@@ -45,7 +48,10 @@ async fn preserves_spacing_between_writes() {
     assert_eq!(remote.read_u8().await.unwrap(), b'b');
     let second = start.elapsed();
     assert!(second - first >= Duration::from_millis(9), "{first:?} {second:?}");
-    assert!(second <= ONE_WAY_DELAY + Duration::from_millis(13), "the second waited for the first: {second:?}");
+    assert!(
+        second <= ONE_WAY_DELAY + Duration::from_millis(13),
+        "the second waited for the first: {second:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]

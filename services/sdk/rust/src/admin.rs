@@ -8,7 +8,7 @@ use meridian_wire::v1::{self, StreamSettings};
 use meridian_wire::{ApiError, Reason};
 
 use crate::SdkError;
-use crate::client::{TargetNodes, CallOutcome, Channel, Client, ClusterClient, cluster, streams};
+use crate::client::{CallOutcome, Channel, Client, ClusterClient, TargetNodes, cluster, streams};
 
 /// A digest reads the whole lane range from disk, which can be slow.
 const DIGEST_TIMEOUT: Duration = Duration::from_secs(600);
@@ -139,7 +139,10 @@ impl Admin {
         match self.check_access(None, permission, &resource).await {
             Ok(response) if !response.allowed => {
                 let denial = ApiError { message: response.why, ..denial };
-                Err(denial.with("permission", permission).with("smallest_role", response.smallest_role).into())
+                Err(denial
+                    .with("permission", permission)
+                    .with("smallest_role", response.smallest_role)
+                    .into())
             }
             _ => Err(denial.into()),
         }
@@ -244,7 +247,11 @@ impl Admin {
         self.delete_with_id(stream, id.0).await
     }
 
-    async fn delete_with_id(&self, stream: &str, stream_id: u64) -> Result<v1::DeleteStreamResponse, SdkError> {
+    async fn delete_with_id(
+        &self,
+        stream: &str,
+        stream_id: u64,
+    ) -> Result<v1::DeleteStreamResponse, SdkError> {
         let stream = Some(self.client.stream_ref(stream).await?);
         let request = v1::DeleteStreamRequest { stream, timeout_ms: self.request_timeout_ms(), stream_id };
         let retried = std::sync::atomic::AtomicBool::new(false);
@@ -355,7 +362,8 @@ impl Admin {
     }
 
     async fn fetch_shards(&self, request: v1::ListShardsRequest) -> Result<v1::ListShardsResponse, SdkError> {
-        let response = self.call_cluster(|mut cluster| async move { cluster.list_shards(request).await }).await?;
+        let response =
+            self.call_cluster(|mut cluster| async move { cluster.list_shards(request).await }).await?;
         Ok(response.value)
     }
 
@@ -421,7 +429,9 @@ impl Admin {
     #[doc(alias = "replication_factor")]
     pub async fn set_replication(&self, replicas: u32) -> Result<(), SdkError> {
         let request = v1::SetReplicationRequest { replicas };
-        self.call_cluster(|mut cluster| async move { cluster.set_replication(request).await }).await.map(|_| ())
+        self.call_cluster(|mut cluster| async move { cluster.set_replication(request).await })
+            .await
+            .map(|_| ())
     }
 
     /// Restores a region that lost a majority of its nodes. Returns the region's new incarnation.
@@ -445,8 +455,9 @@ impl Admin {
     /// [`SdkError`] if the request fails.
     #[doc(alias = "replication_lag")]
     pub async fn lag(&self) -> Result<v1::GetLagResponse, SdkError> {
-        let response =
-            self.call_cluster(|mut cluster| async move { cluster.get_lag(v1::GetLagRequest {}).await }).await?;
+        let response = self
+            .call_cluster(|mut cluster| async move { cluster.get_lag(v1::GetLagRequest {}).await })
+            .await?;
         Ok(response.value)
     }
 
@@ -460,7 +471,8 @@ impl Admin {
     pub async fn world(&self, history: Duration) -> Result<v1::GetWorldResponse, SdkError> {
         let request =
             v1::GetWorldRequest { history_ms: u64::try_from(history.as_millis()).unwrap_or(u64::MAX) };
-        let response = self.call_cluster(|mut cluster| async move { cluster.get_world(request).await }).await?;
+        let response =
+            self.call_cluster(|mut cluster| async move { cluster.get_world(request).await }).await?;
         Ok(response.value)
     }
 
@@ -478,7 +490,8 @@ impl Admin {
     /// See [`Admin::world`].
     #[doc(alias = "inspect_node")]
     pub async fn examine(&self, request: v1::GetNodeRequest) -> Result<v1::GetNodeResponse, SdkError> {
-        let response = self.call_cluster(|mut cluster| async move { cluster.get_node(request).await }).await?;
+        let response =
+            self.call_cluster(|mut cluster| async move { cluster.get_node(request).await }).await?;
         Ok(response.value)
     }
 
@@ -605,7 +618,10 @@ impl Admin {
     }
 
     /// Calls `ClusterService` with retries, on the target nodes if any are set.
-    pub(crate) async fn call_cluster<T, F>(&self, call: impl Fn(ClusterClient) -> F) -> Result<CallOutcome<T>, SdkError>
+    pub(crate) async fn call_cluster<T, F>(
+        &self,
+        call: impl Fn(ClusterClient) -> F,
+    ) -> Result<CallOutcome<T>, SdkError>
     where
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
@@ -622,7 +638,13 @@ impl Admin {
     {
         match &self.target {
             None => self.client.call(attempt_timeout, |channel| call(cluster(channel))).await,
-            Some(target) => self.client.call_with_node(attempt_timeout, |connection| target.call(&self.client, connection, &call)).await,
+            Some(target) => {
+                self.client
+                    .call_with_node(attempt_timeout, |connection| {
+                        target.call(&self.client, connection, &call)
+                    })
+                    .await
+            }
         }
     }
 }

@@ -71,7 +71,8 @@ pub fn read_api_key(file: &Path) -> Result<ApiKey, ApiKeyError> {
     let mut bytes = Vec::new();
     handle.by_ref().take(MAX_FILE_BYTES).read_to_end(&mut bytes).map_err(read_error)?;
     // Parse before checking permissions, which are irrelevant if the file is not a key.
-    let text = meridian_files::decode_text(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned());
+    let text =
+        meridian_files::decode_text(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned());
     let key = text.trim().parse::<ApiKey>();
     let key = key.map_err(|source| ApiKeyError::NoKey { place: file.display().to_string(), source })?;
     if let Some(mode) = meridian_files::exposed_mode(&handle, file).map_err(read_error)? {

@@ -16,7 +16,8 @@ impl Admin {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let call = |channel| call(BackupServiceClient::new(channel).max_decoding_message_size(MAX_PAGE_BYTES));
+        let call =
+            |channel| call(BackupServiceClient::new(channel).max_decoding_message_size(MAX_PAGE_BYTES));
         Ok(self.client().call(self.client().options().attempt_timeout, call).await?.value)
     }
 
@@ -93,8 +94,11 @@ impl Admin {
         let template = v1::RestoreQueueRequest { stream, group: queue.to_owned(), ..Default::default() };
         let mut parts = Vec::new();
         for range in done {
-            let part =
-                |first: u64| v1::OffsetRange { first, next: range.next.min(first + CHUNK_SIZE as u64), ..*range };
+            let part = |first: u64| v1::OffsetRange {
+                first,
+                next: range.next.min(first + CHUNK_SIZE as u64),
+                ..*range
+            };
             parts.extend((range.first..range.next).step_by(CHUNK_SIZE).map(part));
         }
         let mut redelivered = 0;

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use meridian_types::{Lane, Offset, Partition, StreamId};
-use meridian_wire::v1::publish_batches_response::Result as Answered;
+use meridian_wire::v1::publish_batches_response::Result as BatchOutcome;
 use meridian_wire::{ApiError, v1};
 use tonic::{Response, Status};
 
@@ -49,8 +49,9 @@ impl Client {
             ..v1::PublishBatchesRequest::default()
         };
         let requests: Vec<_> = (0..).zip(batches).map(request).collect();
-        let response =
-            self.call(self.options().attempt_timeout, |channel| publish_once(channel, requests.clone())).await?;
+        let response = self
+            .call(self.options().attempt_timeout, |channel| publish_once(channel, requests.clone()))
+            .await?;
         let to_position = |batch: v1::PublishedBatch| {
             let first = batch.first?;
             let lane = Lane::try_from(first.lane.as_ref()?).ok()?;
@@ -84,8 +85,8 @@ async fn publish_once(
     let mut stored = Vec::with_capacity(sent);
     for response in responses {
         match response.result {
-            Some(Answered::Published(batch)) => stored.push(batch),
-            Some(Answered::Error(error)) => return Err(ApiError::from_message(&error).into()),
+            Some(BatchOutcome::Published(batch)) => stored.push(batch),
+            Some(BatchOutcome::Error(error)) => return Err(ApiError::from_message(&error).into()),
             None => stored.push(v1::PublishedBatch::default()),
         }
     }

@@ -22,7 +22,8 @@ impl Admin {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let call = |channel| call(BillingServiceClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES));
+        let call =
+            |channel| call(BillingServiceClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES));
         Ok(self.client().call(BILLING_TIMEOUT, call).await?.value)
     }
 

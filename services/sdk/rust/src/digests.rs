@@ -54,11 +54,21 @@ struct DigestResults {
 
 impl DigestResults {
     fn new(ranges: usize) -> Self {
-        Self { digests: vec![None; ranges], last_progress: Instant::now(), interruptions: 0, of_batches: false }
+        Self {
+            digests: vec![None; ranges],
+            last_progress: Instant::now(),
+            interruptions: 0,
+            of_batches: false,
+        }
     }
 
     fn missing(&self) -> Vec<usize> {
-        self.digests.iter().enumerate().filter(|(_, digest)| digest.is_none()).map(|(index, _)| index).collect()
+        self.digests
+            .iter()
+            .enumerate()
+            .filter(|(_, digest)| digest.is_none())
+            .map(|(index, _)| index)
+            .collect()
     }
 
     /// Records a response for the `requested` ranges. Returns the reason if one of them is currently unavailable.
@@ -118,7 +128,11 @@ struct DigestCollector<'a> {
 
 impl DigestCollector<'_> {
     /// Requests the missing ranges repeatedly until all have a result.
-    async fn run<S, F>(mut self, results: &mut DigestResults, open: impl Fn(Vec<usize>) -> F) -> Result<(), CollectError>
+    async fn run<S, F>(
+        mut self,
+        results: &mut DigestResults,
+        open: impl Fn(Vec<usize>) -> F,
+    ) -> Result<(), CollectError>
     where
         S: Stream<Item = Result<v1::DigestLanesResponse, Status>> + Unpin,
         F: Future<Output = Result<Option<S>, SdkError>>,
@@ -128,7 +142,9 @@ impl DigestCollector<'_> {
             if requested.is_empty() {
                 return Ok(());
             }
-            let Some(mut responses) = open(requested.clone()).await? else { return Err(CollectError::Unsupported) };
+            let Some(mut responses) = open(requested.clone()).await? else {
+                return Err(CollectError::Unsupported);
+            };
             let mut unavailable = None;
             let fault = loop {
                 match tokio::time::timeout(self.idle_timeout, responses.next()).await {
@@ -138,16 +154,21 @@ impl DigestCollector<'_> {
                     }
                     Ok(None) => break None,
                     Ok(Some(Err(status))) => break Some(fault::classify_status(&status)),
-                    Err(_) => break Some(Fault::transport(format!("no response for {:?}", self.idle_timeout))),
+                    Err(_) => {
+                        break Some(Fault::transport(format!("no response for {:?}", self.idle_timeout)));
+                    }
                 }
             };
             if results.missing().is_empty() {
                 return Ok(());
             }
             if !results.should_retry(fault.as_ref(), self.idle_timeout) {
-                let default_fault =
-                    || Fault::transport(unavailable.unwrap_or_else(|| "the response was interrupted".to_owned()));
-                let error = fault.unwrap_or_else(default_fault).into_error(self.endpoints, results.last_progress.elapsed());
+                let default_fault = || {
+                    Fault::transport(unavailable.unwrap_or_else(|| "the response was interrupted".to_owned()))
+                };
+                let error = fault
+                    .unwrap_or_else(default_fault)
+                    .into_error(self.endpoints, results.last_progress.elapsed());
                 return Err(CollectError::Failed(error));
             }
             tokio::time::sleep(self.backoff.next()).await;
@@ -321,7 +342,10 @@ mod tests {
         )
     }
 
-    async fn collect(ranges: usize, responses: Vec<Vec<(Duration, DigestResponse)>>) -> (DigestResults, Result<(), CollectError>, u64) {
+    async fn collect(
+        ranges: usize,
+        responses: Vec<Vec<(Duration, DigestResponse)>>,
+    ) -> (DigestResults, Result<(), CollectError>, u64) {
         let server = ScriptedServer(Mutex::new(responses.into()));
         let max_events = AtomicU64::new(0);
         let on_progress = |read: Digested| {
@@ -329,7 +353,12 @@ mod tests {
         };
         let backoff =
             Backoff::new(Duration::from_millis(1), Duration::from_millis(500), StdRng::seed_from_u64(1));
-        let collector = DigestCollector { endpoints: "here", idle_timeout: IDLE_TIMEOUT, backoff, on_progress: &on_progress };
+        let collector = DigestCollector {
+            endpoints: "here",
+            idle_timeout: IDLE_TIMEOUT,
+            backoff,
+            on_progress: &on_progress,
+        };
         let mut results = DigestResults::new(ranges);
         let open = |_| {
             // After the script ends, calls are accepted but get no response.
@@ -375,15 +404,17 @@ mod tests {
         let last = vec![(delay, final_response(vec![(0, Outcome::Damaged("its index".to_owned()))]))];
         let (results, result, _) = collect(3, vec![first, broken, last]).await;
         assert!(result.is_ok(), "{result:?}");
-        let events = |index: usize| results.digests[index].as_ref().unwrap().as_ref().map(|digest| digest.events);
+        let events =
+            |index: usize| results.digests[index].as_ref().unwrap().as_ref().map(|digest| digest.events);
         assert_eq!((events(0), events(2)), (Ok(5), Ok(7)));
         assert!(matches!(events(1), Err(SdkError::Refused(error)) if error.reason == Reason::Damaged));
     }
 
     #[tokio::test(start_paused = true)]
     async fn fails_after_repeated_interruptions_or_rejection() {
-        let interrupted =
-            || vec![(IDLE_TIMEOUT / 2, progress(9)), (IDLE_TIMEOUT / 2, Err(Status::unavailable("it restarts")))];
+        let interrupted = || {
+            vec![(IDLE_TIMEOUT / 2, progress(9)), (IDLE_TIMEOUT / 2, Err(Status::unavailable("it restarts")))]
+        };
         let start = Instant::now();
         let (_, result, _) = collect(1, (0..9).map(|_| interrupted()).collect()).await;
         assert!(matches!(result, Err(CollectError::Failed(SdkError::Unreachable { .. }))), "{result:?}");

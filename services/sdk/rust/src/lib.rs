@@ -69,6 +69,7 @@ pub mod fake;
 mod fault;
 mod groups;
 mod groups_admin;
+mod node_errors;
 mod options;
 mod publisher;
 mod queue;
@@ -79,7 +80,6 @@ mod shell;
 mod stalls;
 mod tls;
 mod trace;
-mod node_errors;
 pub mod verify;
 
 pub use admin::{Admin, LaneExtent, RangeDigest};

@@ -151,7 +151,10 @@ impl Admin {
         Ok(crate::calls::one!(self.call_queue_service, list_share_group_settings, request)?.value.settings)
     }
 
-    async fn call_queue_service<T, F>(&self, call: impl Fn(QueueClient) -> F) -> Result<CallOutcome<T>, SdkError>
+    async fn call_queue_service<T, F>(
+        &self,
+        call: impl Fn(QueueClient) -> F,
+    ) -> Result<CallOutcome<T>, SdkError>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {

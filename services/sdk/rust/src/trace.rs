@@ -113,7 +113,8 @@ mod tests {
 
     #[test]
     fn does_not_overwrite_existing_traceparent() {
-        let existing = Header { key: TRACEPARENT.to_owned(), value: Some(PARENT.replace("-01", "-00").into()) };
+        let existing =
+            Header { key: TRACEPARENT.to_owned(), value: Some(PARENT.replace("-01", "-00").into()) };
         let mut headers = vec![existing.clone()];
         Trace::new(PARENT, "vendor=1").unwrap().add_to(&mut headers);
         assert_eq!(headers, [existing]);

@@ -8,8 +8,10 @@ use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use meridian_types::StreamId;
 use serde::{Deserialize, Serialize};
 
-use crate::manifest::{FORMAT_VERSION, Manifest, PackEntry, StreamEntry, ManifestError, newer_format_message};
-use crate::pack::{self, PackIndex, Pack};
+use crate::manifest::{
+    FORMAT_VERSION, Manifest, ManifestError, PackEntry, StreamEntry, newer_format_message,
+};
+use crate::pack::{self, Pack, PackIndex};
 use crate::{BackupError, Location, chain, join_task};
 
 /// The file that identifies the cluster that the backups belong to.
@@ -70,14 +72,16 @@ impl Archive {
 
     /// Opens an existing archive.
     pub async fn open(location: &Location) -> Result<Self, BackupError> {
-        let not_found =
-            || BackupError::Input(format!("{} contains no backups: {MARKER_FILE} is missing", location.name()));
+        let not_found = || {
+            BackupError::Input(format!("{} contains no backups: {MARKER_FILE} is missing", location.name()))
+        };
         Self::find(location).await?.ok_or_else(not_found)
     }
 
     async fn find(location: &Location) -> Result<Option<Self>, BackupError> {
         let Some(bytes) = location.read(MARKER_FILE).await? else { return Ok(None) };
-        let invalid = |reason: String| BackupError::Input(format!("{MARKER_FILE} in {}: {reason}", location.name()));
+        let invalid =
+            |reason: String| BackupError::Input(format!("{MARKER_FILE} in {}: {reason}", location.name()));
         let marker: Marker = serde_json::from_slice(&bytes).map_err(|error| invalid(error.to_string()))?;
         if !(1..=FORMAT_VERSION).contains(&marker.format) {
             return Err(invalid(newer_format_message(marker.format)));
@@ -198,7 +202,11 @@ impl Archive {
     }
 
     /// Reads a pack and returns an error message if it differs from what was written.
-    pub async fn check_pack(&self, stream: StreamId, entry: &PackEntry) -> Result<Option<String>, BackupError> {
+    pub async fn check_pack(
+        &self,
+        stream: StreamId,
+        entry: &PackEntry,
+    ) -> Result<Option<String>, BackupError> {
         let (location, name, entry) = (self.location.clone(), pack_name(stream, entry), entry.clone());
         join_task(tokio::spawn(async move {
             let bytes = location.read(&name).await?;
@@ -252,13 +260,15 @@ impl Archive {
         &'a self,
         stream: &'a StreamEntry,
     ) -> impl Stream<Item = Result<Result<Pack, String>, BackupError>> + 'a {
-        let predecessors = iter::once(None).chain(stream.packs.iter().map(|entry| Some(entry.blake3.clone())));
+        let predecessors =
+            iter::once(None).chain(stream.packs.iter().map(|entry| Some(entry.blake3.clone())));
         let read = move |(entry, after): (&'a PackEntry, Option<String>)| {
             let (location, stream, entry) = (self.location.clone(), stream.id, entry.clone());
             join_task(tokio::spawn(async move {
                 let name = pack_name(stream, &entry);
                 let bytes = location.read(&name).await?;
-                Ok(parse_checked_pack(stream, &entry, after, bytes).map_err(|reason| format!("{name}: {reason}")))
+                Ok(parse_checked_pack(stream, &entry, after, bytes)
+                    .map_err(|reason| format!("{name}: {reason}")))
             }))
         };
         stream::iter(stream.packs.iter().zip(predecessors)).map(read).buffered(READ_AHEAD)

@@ -20,7 +20,7 @@ macro_rules! define_terms {
         #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
         pub(crate) struct Terms {
             /// `None` if usage is not metered.
-            metering_window_ms: Option<u64>,
+            window_ms: Option<u64>,
             $(#[serde(default, with = "encoded")] $field: Vec<v1::$kind>,)*
             /// If this backup's key could not list all resources: the backup that last read them, or 0 if none has.
             #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -50,7 +50,7 @@ macro_rules! define_terms {
                     (terms.$field, has_billing) = (rows, true);
                 })*
                 if has_billing {
-                    terms.metering_window_ms = metering_window_ms(client, timeout).await?;
+                    terms.window_ms = metering_window_ms(client, timeout).await?;
                 }
                 Ok(terms)
             }
@@ -58,27 +58,27 @@ macro_rules! define_terms {
             /// Retains only the resources that belong to `tenant`.
             pub fn of_tenant(mut self, tenant: &str) -> Self {
                 $(self.$field.retain(|row| row.owning_tenant() == Some(tenant));)*
-                Self { metering_window_ms: self.metering_window_ms.filter(|_| self.has_metered_quota()), as_of: None, ..self }
+                Self { window_ms: self.window_ms.filter(|_| self.has_metered_quota()), as_of: None, ..self }
             }
 
             /// Removes the resources that also exist in `existing`.
-            fn without(mut self, require_backup: &Self) -> Self {
+            fn without(mut self, existing: &Self) -> Self {
                 $(let names: BTreeSet<String> = existing.$field.iter().map(Resource::describe).collect();
                 self.$field.retain(|row| !names.contains(&row.describe()));)*
                 // A tenant's owner can see the tenant's quota, but not the usage stream.
-                let is_metered = existing.metering_window_ms.is_some() || existing.has_metered_quota();
-                Self { metering_window_ms: self.metering_window_ms.filter(|_| !is_metered), ..self }
+                let is_metered = existing.window_ms.is_some() || existing.has_metered_quota();
+                Self { window_ms: self.window_ms.filter(|_| !is_metered), ..self }
             }
 
             /// Counts the resources of each kind.
             pub fn count(&self) -> TermsBack {
-                TermsBack { $($field: self.$field.len(),)* begins_metering: self.metering_window_ms.is_some() }
+                TermsBack { $($field: self.$field.len(),)* begins_metering: self.window_ms.is_some() }
             }
 
             /// Creates the resources, each after those that it refers to. Continues if the cluster rejects one, and returns the rejections.
             pub async fn put(&self, admin: &Admin) -> Result<Vec<String>, BackupError> {
                 let mut rejections = Vec::new();
-                if let Some(window) = self.metering_window_ms.map(Duration::from_millis) {
+                if let Some(window) = self.window_ms.map(Duration::from_millis) {
                     rejections.extend(rejection("metering", admin.start_metering(window).await.map(drop))?);
                 }
                 $(for row in &self.$field {

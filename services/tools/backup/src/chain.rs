@@ -32,7 +32,12 @@ pub(crate) fn longest_chain(after: Option<&str>, packs: Vec<IndexedPack>) -> Vec
         chain.insert(index);
         next = reachable[index].0;
     }
-    reachable.into_iter().enumerate().filter(|(index, _)| chain.contains(index)).map(|(_, (_, pack))| pack).collect()
+    reachable
+        .into_iter()
+        .enumerate()
+        .filter(|(index, _)| chain.contains(index))
+        .map(|(_, (_, pack))| pack)
+        .collect()
 }
 
 #[cfg(test)]

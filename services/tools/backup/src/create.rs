@@ -11,13 +11,17 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::archive::{Archive, PacksByStream};
-use crate::previous::PreviousBackup;
-use crate::other_regions::{OtherRegion, TrimmedStream};
-use crate::extents::{LaneStarts, Extents};
-use crate::manifest::{AccessControl, GrantEntry, LaneEntry, Manifest, PackEntry, StreamEntry, USAGE_STREAM, encode_settings};
-use crate::pack::{PackIndex, LaneGap, LaneKey, PackBuilder, LanePositions, LanePosition, SealedPack};
 use crate::billing::Terms;
-use crate::{BackupError, StreamEventCount, Location, Progress, ProgressCallback, filled_gaps, groups, join_task};
+use crate::extents::{Extents, LaneStarts};
+use crate::manifest::{
+    AccessControl, GrantEntry, LaneEntry, Manifest, PackEntry, StreamEntry, USAGE_STREAM, encode_settings,
+};
+use crate::other_regions::{OtherRegion, TrimmedStream};
+use crate::pack::{LaneGap, LaneKey, LanePosition, LanePositions, PackBuilder, PackIndex, SealedPack};
+use crate::previous::PreviousBackup;
+use crate::{
+    BackupError, Location, Progress, ProgressCallback, StreamEventCount, filled_gaps, groups, join_task,
+};
 
 /// The number of streams that are queried concurrently.
 const CONCURRENT_REQUESTS: usize = 16;
@@ -26,7 +30,8 @@ const FULL_BACKUP_HINT: &str = "Run `meridian backup create --full` to create a 
 /// The reason why the end of a lane is left to the next backup.
 const STALLED_TRANSACTION_REASON: &str = "the events are blocked by a transaction whose region is unreachable; back up again once the region is \
  reachable, or after `meridian transaction skip`";
-const OPEN_TRANSACTION_REASON: &str = "the events are blocked by an open transaction; back up again once it has ended";
+const OPEN_TRANSACTION_REASON: &str =
+    "the events are blocked by an open transaction; back up again once it has ended";
 /// The reason why a gap in an earlier backup is not filled.
 const UNFILLED_GAP_REASON: &str = "cannot create an incremental backup: an earlier backup missed some events that are now available. \
  Adding those events would lose other events, which the cluster has since deleted. Run `meridian backup \
@@ -136,7 +141,8 @@ pub async fn create(
 
     share_groups.retain(|tenant, groups| tenants.contains(tenant) && !groups.is_empty());
 
-    let mut summary = BackupSummary { number, cluster: topology.cluster_uuid.clone(), ..BackupSummary::default() };
+    let mut summary =
+        BackupSummary { number, cluster: topology.cluster_uuid.clone(), ..BackupSummary::default() };
     let total_streams = rows.len();
     let mut streams: Vec<StreamEntry> = Vec::with_capacity(total_streams + inaccessible.len());
     let mut trimmed = Vec::new();
@@ -169,7 +175,15 @@ pub async fn create(
                     Some(filled) => {
                         let mut recopy =
                             Box::pin(StreamCopier::rewound(&archive, number, earlier, &filled)).await?;
-                        Box::pin(recopy.copy_until(&client, &name, &end, &regions, idle_timeout, &mut progress)).await?;
+                        Box::pin(recopy.copy_until(
+                            &client,
+                            &name,
+                            &end,
+                            &regions,
+                            idle_timeout,
+                            &mut progress,
+                        ))
+                        .await?;
                         if Box::pin(recopy.replaces_earlier()).await? {
                             copier = recopy;
                             return Ok(Some(end));
@@ -208,7 +222,12 @@ pub async fn create(
             trimmed.push(TrimmedStream { client, tenant, name, extents, end });
         }
         streams.push(copied);
-        on_progress(Progress { streams: streams.len(), total_streams, events: summary.new_events, bytes: summary.new_bytes });
+        on_progress(Progress {
+            streams: streams.len(),
+            total_streams,
+            events: summary.new_events,
+            bytes: summary.new_bytes,
+        });
     }
 
     // Save groups after the events, so that few events are redelivered after a restore.
@@ -267,7 +286,11 @@ pub async fn create(
 }
 
 /// Returns a client of the same nodes for the streams of `tenant`.
-pub(crate) fn tenant_client(client: &Client, tenant: &str, idle_timeout: Duration) -> Result<Client, BackupError> {
+pub(crate) fn tenant_client(
+    client: &Client,
+    tenant: &str,
+    idle_timeout: Duration,
+) -> Result<Client, BackupError> {
     let tenant = TenantName::new(tenant).map_err(SdkError::from)?;
     Ok(client.with_options(ClientOptions { tenant, retry_for: idle_timeout, ..ClientOptions::default() })?)
 }
@@ -413,11 +436,15 @@ impl<'a> StreamCopier<'a> {
         earlier: &'a StreamEntry,
         filled: &[LaneGap],
     ) -> Result<Self, BackupError> {
-        let mut copier = Self { earlier: Some(earlier), ..Self::from_entry(archive, earlier.id, backup, None) };
+        let mut copier =
+            Self { earlier: Some(earlier), ..Self::from_entry(archive, earlier.id, backup, None) };
         let (mut is_reused, mut starts) = (true, BTreeMap::<LaneKey, Offset>::new());
         for entry in &earlier.packs {
             let index = archive.read_index(earlier.id, entry).await?.ok_or_else(|| {
-                BackupError::Damaged(format!("a pack of {} cannot be read. {FULL_BACKUP_HINT}", earlier.qualified_name()))
+                BackupError::Damaged(format!(
+                    "a pack of {} cannot be read. {FULL_BACKUP_HINT}",
+                    earlier.qualified_name()
+                ))
             })?;
             is_reused &= !index.lacking.iter().any(|gap| filled.contains(gap));
             if is_reused {
@@ -431,8 +458,9 @@ impl<'a> StreamCopier<'a> {
         }
         copier.known_gaps = copier.gaps.len();
         // Lanes that only the replaced packs have are read from where those began, so that dropped events show as a gap.
-        let starts =
-            LanePositions(starts.into_iter().map(|(lane, next)| (lane, LanePosition { next, events: 0 })).collect());
+        let starts = LanePositions(
+            starts.into_iter().map(|(lane, next)| (lane, LanePosition { next, events: 0 })).collect(),
+        );
         copier.packer.set_lane_starts(&starts.cursor(earlier.id), &copier.positions);
         for (lane, start) in starts.0 {
             copier.lane_starts.record(lane, start.next);
@@ -564,7 +592,12 @@ impl<'a> StreamCopier<'a> {
             if read.next(lane.origin, lane.partition) >= first
                 && let Some(next) = remaining.remove(&lane)
             {
-                self.deferred.push(LaneGap { lane: lane.into(), first, next, reason: STALLED_TRANSACTION_REASON.to_owned() });
+                self.deferred.push(LaneGap {
+                    lane: lane.into(),
+                    first,
+                    next,
+                    reason: STALLED_TRANSACTION_REASON.to_owned(),
+                });
             }
         }
     }

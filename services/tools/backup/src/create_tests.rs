@@ -133,7 +133,11 @@ async fn prune_removes_unneeded_packs_but_spares_running_backup() {
     let plan = plan_prune(location, keep_two).await.unwrap();
     assert!(plan.backups.iter().all(|backup| backup.is_kept));
     assert_eq!(plan.packs, [(STREAM, late.packs[1].clone())], "that of the one that was too late");
-    let plan = plan_prune(location, KeepPolicy { within: Some(Duration::from_millis(1000)), ..KeepPolicy::default() }).await;
+    let plan = plan_prune(
+        location,
+        KeepPolicy { within: Some(Duration::from_millis(1000)), ..KeepPolicy::default() },
+    )
+    .await;
     assert_eq!(plan.unwrap().removed_backups(), [0; 0]);
 
     let keep_one = KeepPolicy { last: NonZeroUsize::new(1), within: Some(Duration::from_millis(999)) };
@@ -152,7 +156,12 @@ async fn prune_removes_unneeded_packs_but_spares_running_backup() {
     // The run that lost the race cannot take the number that pruning has freed.
     let late = late.into_entry().await;
     assert!(
-        archive.commit(&manifest(1, 1500, &[&late])).await.unwrap_err().to_string().contains("another process")
+        archive
+            .commit(&manifest(1, 1500, &[&late]))
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("another process")
     );
     let (third, new) = (third.into_entry().await, new.into_entry().await);
     archive.commit(&manifest(3, 3000, &[&third, &new])).await.unwrap();
@@ -230,7 +239,10 @@ async fn inaccessible_stream_survives_pruning() {
     }
 
     let plan = plan_prune(&location(&dir), KeepPolicy::default()).await.unwrap();
-    assert_eq!((plan.removed_backups(), &plan.packs[..]), (vec![1, 2], &[(deleted, first[2].packs[0].clone())][..]));
+    assert_eq!(
+        (plan.removed_backups(), &plan.packs[..]),
+        (vec![1, 2], &[(deleted, first[2].packs[0].clone())][..])
+    );
     prune(&plan).await.unwrap();
     // With credentials that can see the stream, the backup resumes where it stopped.
     let last = archive.require_backup(None).await.unwrap();
@@ -371,11 +383,16 @@ async fn defers_lane_blocked_by_open_transaction() {
     let mut first = new_copier(&archive, STREAM, 1, None).await;
     first.add_item(StoredItem::Batch(batch(3, 0, 4)), &mut remaining);
     assert!(!first.defer_open(&[(lane, Offset(10))], &mut remaining), "it began after what is waited for");
-    assert!(stalled_error("s", &remaining, &regions, Duration::from_secs(9)).to_string().contains("shard list"));
+    assert!(
+        stalled_error("s", &remaining, &regions, Duration::from_secs(9)).to_string().contains("shard list")
+    );
     assert!(first.defer_open(&[(lane, Offset(4))], &mut remaining) && remaining.is_empty());
     let first = first.into_entry().await;
     let result: Vec<String> = first.omissions(0, &regions).collect();
-    assert_eq!(result, [format!("default/s7: offsets 4 to 9 of partition 3 from eu: {OPEN_TRANSACTION_REASON}")]);
+    assert_eq!(
+        result,
+        [format!("default/s7: offsets 4 to 9 of partition 3 from eu: {OPEN_TRANSACTION_REASON}")]
+    );
 
     let mut second = new_copier(&archive, STREAM, 2, Some(&first)).await;
     second.store_pack(&[batch(3, 4, 6)]).await;
@@ -406,7 +423,11 @@ async fn recopies_to_fill_gap_unless_events_would_be_lost() {
         for item in items {
             resumed.add_item(item, &mut HashMap::new());
         }
-        if resumed.replaces_earlier().await.unwrap() { Some((resumed.events, resumed.into_entry().await)) } else { None }
+        if resumed.replaces_earlier().await.unwrap() {
+            Some((resumed.events, resumed.into_entry().await))
+        } else {
+            None
+        }
     };
 
     let dropped = vec![gap(0, 4, 5), events(0, 5, 9), events(1, 0, 5)];

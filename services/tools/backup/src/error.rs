@@ -28,7 +28,7 @@ pub enum BackupError {
     #[error("{0}")]
     Damaged(String),
     /// An operation on the store failed.
-    #[error("{location}: {}", fault.describe(doing, why))]
+    #[error("{location}: {}", kind.describe(operation, message))]
     Store {
         /// The name of the backup location.
         location: String,

@@ -21,7 +21,11 @@ impl FromIterator<(LaneKey, (Offset, Offset))> for Extents {
 impl Extents {
     /// Returns the ranges that a backup has of a stream.
     pub fn from_entry(entry: &StreamEntry) -> Self {
-        entry.lanes.iter().map(|item| (item.lane, (start_offset(item, &entry.lacking), item.reached.next))).collect()
+        entry
+            .lanes
+            .iter()
+            .map(|item| (item.lane, (start_offset(item, &entry.lacking), item.reached.next)))
+            .collect()
     }
 
     /// Counts the offsets that are not in `others`, which is an upper bound on the number of events.
@@ -75,7 +79,8 @@ impl LaneStarts {
 
     /// Returns the start of a lane in the backup, after any leading gaps.
     pub fn start(&self, lane: LaneKey, gaps: &[LaneGap]) -> Option<Offset> {
-        let skip_gap = |offset: Offset, gap: &LaneGap| if gap.first <= offset { offset.max(gap.next) } else { offset };
+        let skip_gap =
+            |offset: Offset, gap: &LaneGap| if gap.first <= offset { offset.max(gap.next) } else { offset };
         Some(gaps.iter().filter(|gap| gap.lane == lane).fold(*self.0.get(&lane)?, skip_gap))
     }
 }
@@ -143,10 +148,7 @@ mod tests {
             starts.record(lane(0), Offset(from));
         }
         assert_eq!(starts.start(lane(0), &[gap(1, 0, 9), gap(0, 50, 60)]), Some(Offset(5)));
-        assert_eq!(
-            starts.start(lane(0), &[gap(0, 5, 9), gap(0, 9, 20), gap(0, 50, 60)]),
-            Some(Offset(20))
-        );
+        assert_eq!(starts.start(lane(0), &[gap(0, 5, 9), gap(0, 9, 20), gap(0, 50, 60)]), Some(Offset(20)));
         assert_eq!(starts.start(lane(1), &[]), None);
     }
 

@@ -84,7 +84,7 @@ pub(crate) fn loses_events(earlier: &StreamEntry, gap: &Gap) -> bool {
     let lane = LaneKey::from(gap.lane);
     let Some(entry) = earlier.lanes.iter().find(|entry| entry.lane == lane) else { return false };
     let known = earlier.lacking.iter().filter(|known| known.lane == lane);
-    let first_backed_up =
-        known.fold(gap.first, |offset, known| if known.first <= offset { offset.max(known.next) } else { offset });
+    let first_backed_up = known
+        .fold(gap.first, |offset, known| if known.first <= offset { offset.max(known.next) } else { offset });
     first_backed_up < gap.next.min(entry.reached.next)
 }

@@ -10,9 +10,9 @@ use tokio::time::{Instant, sleep};
 
 use crate::BackupError;
 use crate::archive::Archive;
+use crate::group_progress::GroupProgress;
 use crate::manifest::{GroupEntry, StreamEntry};
 use crate::merge::MergedBatches;
-use crate::group_progress::GroupProgress;
 
 const CONCURRENT_READS: usize = 16;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -94,7 +94,11 @@ impl HttpService for StoreHttpService {
             })?;
             let idle_timeout = self.idle_timeout;
             Ok(response.map(|body| {
-                HttpResponseBody::new(ResponseBody { body, idle_timeout, idle_timer: Box::pin(sleep(idle_timeout)) })
+                HttpResponseBody::new(ResponseBody {
+                    body,
+                    idle_timeout,
+                    idle_timer: Box::pin(sleep(idle_timeout)),
+                })
             }))
         })
     }

@@ -15,37 +15,37 @@
 //! written for itself.
 
 mod archive;
-mod previous;
+mod billing;
 mod chain;
 mod create;
-mod other_regions;
 mod error;
 mod extents;
 mod filled_gaps;
+mod group_progress;
 mod groups;
 mod http;
 mod key_order;
-mod size_limit;
+mod location;
 mod manifest;
 mod merge;
+mod other_regions;
 mod pack;
-mod location;
-mod group_progress;
+mod previous;
 mod prune;
 mod restore;
 mod s3;
 mod share_groups;
-mod billing;
+mod size_limit;
 mod usage;
 mod verify;
 
+pub use billing::TermsBack;
 pub use create::{BackupSummary, create};
 pub use error::{BackupError, StoreErrorKind};
 pub use groups::RestoredGroups;
 pub use location::Location;
 pub use prune::{BackupInfo, KeepPolicy, PrunePlan, plan_prune, prune};
-pub use restore::{RestorePlan, RestoreSummary, StreamState, StreamPlan, RestoreOptions, plan, restore};
-pub use billing::TermsBack;
+pub use restore::{RestoreOptions, RestorePlan, RestoreSummary, StreamPlan, StreamState, plan, restore};
 pub use usage::{FrameVisitor, InvoiceNumbers, InvoicedThrough, read_usage};
 pub use verify::{Finding, VerifyReport, verify};
 

@@ -38,8 +38,9 @@ impl Location {
         match text.strip_prefix(S3_SCHEME) {
             Some(rest) => Self::open_s3(text, rest, idle_timeout),
             None if text.contains("://") => {
-                let message =
-                    format!("unsupported backup location {text}: expected a directory or {S3_SCHEME}BUCKET/PREFIX");
+                let message = format!(
+                    "unsupported backup location {text}: expected a directory or {S3_SCHEME}BUCKET/PREFIX"
+                );
                 Err(BackupError::Input(message))
             }
             None => Self::open_dir(text),
@@ -177,5 +178,7 @@ impl Location {
 }
 
 fn chunks(mut bytes: Bytes) -> impl Iterator<Item = Bytes> {
-    std::iter::from_fn(move || (!bytes.is_empty()).then(|| bytes.split_to(bytes.len().min(UPLOAD_CHUNK_BYTES))))
+    std::iter::from_fn(move || {
+        (!bytes.is_empty()).then(|| bytes.split_to(bytes.len().min(UPLOAD_CHUNK_BYTES)))
+    })
 }

@@ -13,9 +13,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use crate::StreamEventCount;
-use crate::pack::{LaneGap, LaneKey, LanePositions, LanePosition};
-use crate::share_groups::ShareGroups;
 use crate::billing::Terms;
+use crate::pack::{LaneGap, LaneKey, LanePosition, LanePositions};
+use crate::share_groups::ShareGroups;
 
 /// The format version of all written files. Newer versions are rejected.
 pub(crate) const FORMAT_VERSION: u32 = 1;
@@ -72,9 +72,9 @@ impl Manifest {
     pub fn inaccessible_parts(&self) -> impl Iterator<Item = String> {
         let access = match (&self.access, self.access_as_of) {
             (None, _) => Some(format!("service accounts and grants: {OWNER_ONLY_REASON}")),
-            (_, Some(backup)) => {
-                Some(format!("changes to service accounts and grants since backup {backup}: {OWNER_ONLY_REASON}"))
-            }
+            (_, Some(backup)) => Some(format!(
+                "changes to service accounts and grants since backup {backup}: {OWNER_ONLY_REASON}"
+            )),
             _ => None,
         };
         let streams = self.streams.iter().filter_map(|StreamEntry { tenant, name, as_of, .. }| {

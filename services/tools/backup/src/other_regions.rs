@@ -50,12 +50,16 @@ impl OtherRegion {
             return None;
         }
         let requests = trimmed.iter().cloned().map(|stream| count_older_events(stream, self.nodes.clone()));
-        let counts: Vec<StreamEventCount> = stream::iter(requests).buffered(CONCURRENT_REQUESTS).try_collect().await.ok()?;
+        let counts: Vec<StreamEventCount> =
+            stream::iter(requests).buffered(CONCURRENT_REQUESTS).try_collect().await.ok()?;
         Some(counts.into_iter().filter(|count| count.events > 0).collect())
     }
 }
 
-async fn count_older_events(stream: TrimmedStream, nodes: Vec<NodeId>) -> Result<StreamEventCount, BackupError> {
+async fn count_older_events(
+    stream: TrimmedStream,
+    nodes: Vec<NodeId>,
+) -> Result<StreamEventCount, BackupError> {
     let TrimmedStream { client, tenant, name, extents, end } = stream;
     let admin = client.admin().at(nodes);
     let Ok(response) = timeout(REGION_TIMEOUT, admin.retention(&name, None)).await else {

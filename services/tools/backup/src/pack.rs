@@ -81,7 +81,8 @@ pub(crate) struct LanePositions(pub BTreeMap<LaneKey, LanePosition>);
 impl LanePositions {
     pub fn advance(&mut self, segments: &[LaneSegment]) {
         for segment in segments {
-            let position = self.0.entry(segment.lane).or_insert(LanePosition { next: segment.from, events: 0 });
+            let position =
+                self.0.entry(segment.lane).or_insert(LanePosition { next: segment.from, events: 0 });
             position.next = segment.next;
             position.events += segment.events;
         }
@@ -243,7 +244,8 @@ impl Pack {
     pub fn batches(self) -> impl Iterator<Item = Result<PackedBatch, String>> {
         let Self { index, mut batches } = self;
         let lanes = index.lanes.into_iter();
-        let mut remaining: Vec<(LaneSegment, Offset)> = lanes.map(|segment| (segment, segment.from)).collect();
+        let mut remaining: Vec<(LaneSegment, Offset)> =
+            lanes.map(|segment| (segment, segment.from)).collect();
         let mut is_done = false;
         std::iter::from_fn(move || {
             if is_done {
@@ -274,7 +276,8 @@ fn next_batch(batches: &mut Bytes, remaining: &mut [(LaneSegment, Offset)]) -> R
     let bytes = batches.split_to(length);
     let view = BatchView::new(&bytes).map_err(|error| error.to_string())?;
     let (base, events) = (view.base_offset(), u32::try_from(view.records_count()).unwrap_or(0));
-    let (segment, next) = remaining.get_mut(number as usize).ok_or("the pack contains a batch of an unknown lane")?;
+    let (segment, next) =
+        remaining.get_mut(number as usize).ok_or("the pack contains a batch of an unknown lane")?;
     let batch = PackedBatch { lane: segment.lane, hlc: Hlc(hlc), base, events, bytes };
     let rest = segment.events.checked_sub(u64::from(events));
     match rest.filter(|_| base >= *next && batch.end_offset() <= segment.next) {
@@ -282,9 +285,10 @@ fn next_batch(batches: &mut Bytes, remaining: &mut [(LaneSegment, Offset)]) -> R
             (segment.events, *next) = (rest, batch.end_offset());
             Ok(batch)
         }
-        None => {
-            Err(format!("offset {base} of partition {} does not match the pack's index", segment.lane.partition))
-        }
+        None => Err(format!(
+            "offset {base} of partition {} does not match the pack's index",
+            segment.lane.partition
+        )),
     }
 }
 
@@ -381,6 +385,9 @@ pub(crate) mod tests {
         let segment = index.lanes[0];
         assert_eq!((segment.from, segment.next, segment.events), (Offset(102), Offset(110), 0));
         let recorded_gap = &index.lacking[0];
-        assert_eq!((recorded_gap.lane, recorded_gap.first, recorded_gap.next), (lane.into(), Offset(102), Offset(110)));
+        assert_eq!(
+            (recorded_gap.lane, recorded_gap.first, recorded_gap.next),
+            (lane.into(), Offset(102), Offset(110))
+        );
     }
 }

@@ -9,9 +9,9 @@ use meridian_sdk::v1;
 use meridian_types::StreamId;
 
 use crate::BackupError;
+use crate::billing::Terms;
 use crate::manifest::{AccessControl, Manifest, StreamEntry};
 use crate::share_groups::ShareGroups;
-use crate::billing::Terms;
 
 /// The parts of the latest manifest that the next backup needs.
 #[derive(Default)]

@@ -13,7 +13,7 @@ use meridian_types::StreamId;
 use crate::archive::Archive;
 use crate::extents::Extents;
 use crate::manifest::{Manifest, PackEntry, StreamEntry};
-use crate::{BackupError, StreamEventCount, Location};
+use crate::{BackupError, Location, StreamEventCount};
 
 /// Selects the backups to keep: those that match any rule, and always the latest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -92,7 +92,10 @@ impl LossTracker {
             // Report the stream even if it has no events, because its settings are lost.
             None => entry.events(),
         };
-        let lost = self.lost.entry(entry.id).or_insert_with(|| StreamEventCount { stream: entry.qualified_name(), events });
+        let lost = self
+            .lost
+            .entry(entry.id)
+            .or_insert_with(|| StreamEventCount { stream: entry.qualified_name(), events });
         lost.events = lost.events.max(events);
     }
 }

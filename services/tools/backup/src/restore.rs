@@ -13,15 +13,15 @@ use meridian_types::{Cursor, Lane, Offset, Partition};
 use tokio::time::{Instant, timeout_at};
 
 use crate::archive::Archive;
+use crate::billing::{Terms, TermsBack};
 use crate::create::tenant_client;
-use crate::other_regions::{OtherRegion, TrimmedStream};
 use crate::groups::{GroupRestore, IfExists, RestoredGroups};
 use crate::key_order::KeyOrderedPublisher;
-use crate::size_limit::SizeLimitOverride;
 use crate::manifest::{Manifest, StreamEntry};
 use crate::merge::{MergedBatches, decode_records};
+use crate::other_regions::{OtherRegion, TrimmedStream};
 use crate::pack::LaneKey;
-use crate::billing::{Terms, TermsBack};
+use crate::size_limit::SizeLimitOverride;
 use crate::usage::{InvoiceHistory, InvoiceNumbers, InvoicedThrough};
 use crate::{BackupError, Finding, Location, Progress, ProgressCallback};
 
@@ -179,14 +179,16 @@ pub async fn plan(
     let is_other_cluster = client.admin().topology().await?.cluster_uuid != manifest.cluster;
     // Treat an empty stream as absent, unless the user chose the backup explicitly.
     let has_stream = |manifest: &Manifest, name: &str| {
-        let is_wanted = |entry: &StreamEntry| options.backup.is_some() || !events_by_partition(entry).is_empty();
+        let is_wanted =
+            |entry: &StreamEntry| options.backup.is_some() || !events_by_partition(entry).is_empty();
         manifest.streams.iter().any(|entry| entry.name == name && is_wanted(entry))
     };
     if let Some(name) = options.stream.as_ref().filter(|name| !has_stream(&manifest, name)) {
         // The stream was probably deleted before this backup, and perhaps recreated. Look for an earlier backup that
         // has it.
         let missing = if manifest.has_stream(name) { "no events of stream" } else { "no stream" };
-        let numbers = archive.backup_numbers().await?.into_iter().rev().filter(|number| *number < manifest.number);
+        let numbers =
+            archive.backup_numbers().await?.into_iter().rev().filter(|number| *number < manifest.number);
         let mut earlier = std::pin::pin!(archive.manifests(numbers));
         while let Some(earlier) = earlier.next().await {
             if let Some(Manifest { number, .. }) = earlier.ok().filter(|earlier| has_stream(earlier, name)) {
@@ -228,7 +230,16 @@ pub async fn plan(
             BackupError::Damaged(format!("cannot read the settings of {}: {reason}", entry.name))
         })?;
         let (tenant, events) = (entry.tenant.clone(), entry.events());
-        streams.push(StreamPlan { tenant, name, events, settings, state, existing_settings, existing, restored_end });
+        streams.push(StreamPlan {
+            tenant,
+            name,
+            events,
+            settings,
+            state,
+            existing_settings,
+            existing,
+            restored_end,
+        });
     }
     if let Some(terms) = manifest.terms.take() {
         manifest.terms = Some(Box::pin(terms.missing_from_cluster(client, idle_timeout)).await?);
@@ -253,7 +264,11 @@ pub async fn plan(
 }
 
 /// Removes the entries that `options` does not select.
-fn filter_manifest(manifest: &mut Manifest, options: &RestoreOptions, location: &str) -> Result<(), BackupError> {
+fn filter_manifest(
+    manifest: &mut Manifest,
+    options: &RestoreOptions,
+    location: &str,
+) -> Result<(), BackupError> {
     let matches_tenant = |tenant: &str| options.tenant.as_ref().is_none_or(|options| options == tenant);
     let matches_stream = |entry: &StreamEntry| {
         matches_tenant(&entry.tenant) && options.stream.as_ref().is_none_or(|name| *name == entry.name)
@@ -269,8 +284,12 @@ fn filter_manifest(manifest: &mut Manifest, options: &RestoreOptions, location: 
     manifest.tenants.retain(|tenant| matches_tenant(tenant));
     manifest.share_groups.retain(|tenant, _| matches_tenant(tenant));
     if let Some(name) = &options.stream {
-        let tenants: Vec<&str> =
-            manifest.streams.iter().filter(|entry| matches_stream(entry)).map(|entry| entry.tenant.as_str()).collect();
+        let tenants: Vec<&str> = manifest
+            .streams
+            .iter()
+            .filter(|entry| matches_stream(entry))
+            .map(|entry| entry.tenant.as_str())
+            .collect();
         match &tenants[..] {
             [] => return reject(format!("backup {number} in {location} has no stream {name}")),
             [_] => {}
@@ -296,7 +315,9 @@ fn filter_manifest(manifest: &mut Manifest, options: &RestoreOptions, location: 
         manifest.terms = manifest.terms.take().map(|terms| terms.of_tenant(tenant));
     }
     if let (Some(tenant), Some(access)) = (&options.tenant, &mut manifest.access) {
-        access.grants.retain(|grant| grant.resource.split_once('/').is_some_and(|(grant_tenant, _)| grant_tenant == tenant));
+        access.grants.retain(|grant| {
+            grant.resource.split_once('/').is_some_and(|(grant_tenant, _)| grant_tenant == tenant)
+        });
         let grants = &access.grants;
         let has_grants = |name: &String| grants.iter().any(|grant| grant.principal == *name);
         access.service_accounts.retain(|name, _| has_grants(name));
@@ -318,12 +339,20 @@ struct RestoreTarget<'a> {
 type Inspection = (StreamState, Option<v1::StreamSettings>, ExistingEvents);
 
 impl RestoreTarget<'_> {
-    async fn inspect(&self, progress: &mut Progress, on_progress: ProgressCallback<'_>) -> Result<Inspection, BackupError> {
+    async fn inspect(
+        &self,
+        progress: &mut Progress,
+        on_progress: ProgressCallback<'_>,
+    ) -> Result<Inspection, BackupError> {
         let row = match self.client.admin().get_stream(self.name).await {
             Ok(row) => row,
             Err(error) => {
                 let error = BackupError::from(error);
-                return if error.is_not_found() { Ok((StreamState::New, None, ExistingEvents::default())) } else { Err(error) };
+                return if error.is_not_found() {
+                    Ok((StreamState::New, None, ExistingEvents::default()))
+                } else {
+                    Err(error)
+                };
             }
         };
         let settings = row.settings.unwrap_or_default();
@@ -331,8 +360,9 @@ impl RestoreTarget<'_> {
         let (state, existing) = match cluster_partitions == backup_partitions {
             true => self.compare(progress, on_progress).await?,
             false => {
-                let reason =
-                    format!("the stream has {cluster_partitions} partitions in the cluster but {backup_partitions} in the backup");
+                let reason = format!(
+                    "the stream has {cluster_partitions} partitions in the cluster but {backup_partitions} in the backup"
+                );
                 (StreamState::Conflict(reason), ExistingEvents::default())
             }
         };
@@ -341,7 +371,11 @@ impl RestoreTarget<'_> {
 
     /// Compares the stream's retained events with the backup. Deleted events are ignored, because retention or a trim
     /// may have removed them by mistake.
-    async fn compare(&self, progress: &mut Progress, on_progress: ProgressCallback<'_>) -> Result<(StreamState, ExistingEvents), BackupError> {
+    async fn compare(
+        &self,
+        progress: &mut Progress,
+        on_progress: ProgressCallback<'_>,
+    ) -> Result<(StreamState, ExistingEvents), BackupError> {
         let conflict = |reason: String| Ok((StreamState::Conflict(reason), ExistingEvents::default()));
         let latest = self.client.latest(self.name).await?;
         if latest.cursor.lanes().all(|(_, next)| next == Offset::ZERO) {
@@ -349,7 +383,9 @@ impl RestoreTarget<'_> {
         }
         // Use the retention state, because events that are about to be deleted may still be on disk.
         let retained = self.client.admin().retention(self.name, None).await?.lanes;
-        let retained = retained.into_iter().filter_map(|retention| Some((Lane::try_from(retention.lane.as_ref()?).ok()?, retention)));
+        let retained = retained
+            .into_iter()
+            .filter_map(|retention| Some((Lane::try_from(retention.lane.as_ref()?).ok()?, retention)));
         let retained: HashMap<Lane, v1::KeptLane> = retained.collect();
         let start = |lane: &Lane| Offset(retained.get(lane).map_or(0, |retention| retention.kept_from));
         let lanes: Vec<(Lane, Offset, Offset)> =
@@ -357,10 +393,11 @@ impl RestoreTarget<'_> {
         let is_remote = |lane: Lane| lane.origin != latest.confirmed;
         if lanes.iter().any(|(lane, first, next)| first < next && is_remote(*lane)) {
             let has_local = lanes.iter().any(|(lane, first, next)| first < next && !is_remote(*lane));
-            let others = retained
-                .iter()
-                .filter(|(lane, retention)| retention.kept_from < retention.next && lane.origin.region != latest.confirmed.region);
-            let others: BTreeSet<&str> = others.map(|(_, retention)| retention.origin_region.as_str()).collect();
+            let others = retained.iter().filter(|(lane, retention)| {
+                retention.kept_from < retention.next && lane.origin.region != latest.confirmed.region
+            });
+            let others: BTreeSet<&str> =
+                others.map(|(_, retention)| retention.origin_region.as_str()).collect();
             return conflict(foreign_events_message(has_local, &others));
         }
         let dropped: u64 = lanes.iter().map(|(_, first, _)| first.0).sum();
@@ -370,7 +407,8 @@ impl RestoreTarget<'_> {
             return conflict(reason);
         }
         let existing = lanes.iter().filter(|(_, first, next)| first < next);
-        let existing: EventCounts = existing.map(|(lane, first, next)| (lane.partition, next.0 - first.0)).collect();
+        let existing: EventCounts =
+            existing.map(|(lane, first, next)| (lane.partition, next.0 - first.0)).collect();
         let expected = events_by_partition(self.entry);
         if existing.is_empty() {
             let state = if expected.is_empty() { StreamState::Complete } else { StreamState::Empty };
@@ -387,14 +425,20 @@ impl RestoreTarget<'_> {
         let first_events: EventCounts = existing.keys().map(|partition| (*partition, 1)).collect();
         for events in [&first_events, &existing] {
             let retained = match self.backup_digests(events, progress, on_progress).await {
-                Err(BackupError::Damaged(reason)) => return Ok((StreamState::Damaged(reason), ExistingEvents::default())),
+                Err(BackupError::Damaged(reason)) => {
+                    return Ok((StreamState::Damaged(reason), ExistingEvents::default()));
+                }
                 retained => retained?,
             };
             if self.cluster_digests(events, &from).await? != retained {
                 return conflict("the stream already contains other events".to_owned());
             }
         }
-        let state = if existing == expected { StreamState::Complete } else { StreamState::Partial(existing.values().sum()) };
+        let state = if existing == expected {
+            StreamState::Complete
+        } else {
+            StreamState::Partial(existing.values().sum())
+        };
         Ok((state, ExistingEvents { events: existing, dropped }))
     }
 
@@ -407,7 +451,8 @@ impl RestoreTarget<'_> {
         let (latest, expected) = (self.client.latest(self.name).await?, events_by_partition(self.entry));
         let (local_origin, mut from) = (latest.confirmed, latest.cursor);
         let retained = self.client.admin().retention(self.name, None).await?.lanes;
-        let is_short = expected.iter().any(|(partition, events)| from.next(local_origin, *partition).0 < *events);
+        let is_short =
+            expected.iter().any(|(partition, events)| from.next(local_origin, *partition).0 < *events);
         if is_short || retained.iter().any(|lane| lane.kept_from > 0) {
             return Ok(None);
         }
@@ -430,7 +475,8 @@ impl RestoreTarget<'_> {
         end: &Cursor,
         lanes: &[(Lane, Offset, Offset)],
     ) -> Result<Option<String>, BackupError> {
-        let remaining = lanes.iter().map(|(lane, first, next)| (LaneKey::from(*lane), (*first, *next))).collect();
+        let remaining =
+            lanes.iter().map(|(lane, first, next)| (LaneKey::from(*lane), (*first, *next))).collect();
         let trimmed = [TrimmedStream {
             client: self.client.clone(),
             tenant: self.entry.tenant.clone(),
@@ -459,7 +505,11 @@ impl RestoreTarget<'_> {
     }
 
     /// Returns a digest per partition of the first `existing` events in the cluster, starting at `from`.
-    async fn cluster_digests(&self, existing: &EventCounts, from: &Cursor) -> Result<Vec<blake3::Hash>, BackupError> {
+    async fn cluster_digests(
+        &self,
+        existing: &EventCounts,
+        from: &Cursor,
+    ) -> Result<Vec<blake3::Hash>, BackupError> {
         let from = StartFrom::Cursor(from.clone());
         let options = ConsumerOptions { from, timeout: self.idle_timeout, ..ConsumerOptions::default() };
         let mut consumer = self.client.consumer(self.name, options)?;
@@ -509,7 +559,8 @@ struct PrefixHasher {
 
 impl PrefixHasher {
     fn new(existing: &EventCounts) -> Self {
-        let remaining = existing.iter().map(|(partition, events)| (*partition, (*events, blake3::Hasher::new())));
+        let remaining =
+            existing.iter().map(|(partition, events)| (*partition, (*events, blake3::Hasher::new())));
         Self { remaining: remaining.collect() }
     }
 
@@ -519,7 +570,9 @@ impl PrefixHasher {
 
     /// Hashes an event. Returns `false` if it lies beyond the prefix.
     fn add(&mut self, partition: Partition, event: &BatchEvent) -> bool {
-        let Some((remaining, hasher)) = self.remaining.get_mut(&partition).filter(|(remaining, _)| *remaining > 0) else {
+        let Some((remaining, hasher)) =
+            self.remaining.get_mut(&partition).filter(|(remaining, _)| *remaining > 0)
+        else {
             return false;
         };
         *remaining -= 1;
@@ -646,10 +699,16 @@ pub async fn restore(
                 let total_streams = plan.streams.len();
                 let mut progress =
                     Progress { streams: restored.streams, total_streams, events: restored.events, bytes: 0 };
-                let target =
-                    RestoreTarget { archive: &plan.archive, entry, client: &client, name: &stream.name, idle_timeout };
+                let target = RestoreTarget {
+                    archive: &plan.archive,
+                    entry,
+                    client: &client,
+                    name: &stream.name,
+                    idle_timeout,
+                };
                 let mut limit = SizeLimitOverride::new(&client, &stream.tenant, &stream.name, idle_timeout);
-                let failure = Box::pin(publish_missing(&target, stream, &mut limit, &mut progress, on_progress)).await;
+                let failure =
+                    Box::pin(publish_missing(&target, stream, &mut limit, &mut progress, on_progress)).await;
                 // Reset the limit even after a failure, or the next run would take the raised limit for the original
                 // one.
                 Box::pin(limit.reset()).await?;
@@ -682,8 +741,15 @@ pub async fn restore(
             _ => IfExists::Keep,
         };
         let (archive, name, client) = (&plan.archive, stream.name.as_str(), &for_tenant(client)?);
-        let groups =
-            GroupRestore { archive, entry, name, client, regions: &clients, if_exists, timeout: idle_timeout };
+        let groups = GroupRestore {
+            archive,
+            entry,
+            name,
+            client,
+            regions: &clients,
+            if_exists,
+            timeout: idle_timeout,
+        };
         Box::pin(groups.run(end, &mut restored.groups)).await?;
     }
     // Restore billing last, so that no quota throttles the events, and a cluster that is not metering yet does not
@@ -719,7 +785,9 @@ async fn publish_missing(
     let mut next = batches.next().await;
     if let Err(BackupError::Damaged(reason)) = &next {
         // Fail before creating the stream, because an empty stream would look as if it had been restored.
-        return Ok(Some(StreamFailure::Damaged(format!("{reason}; none of the stream's events were restored"))));
+        return Ok(Some(StreamFailure::Damaged(format!(
+            "{reason}; none of the stream's events were restored"
+        ))));
     }
     if stream.state == StreamState::New {
         // Leave retention to the operator, because it could delete restored events immediately.
@@ -741,7 +809,8 @@ async fn publish_missing(
     let event_bytes = publisher.event_bytes();
     let mut ordered = KeyOrderedPublisher::new(&publisher);
     let damage = loop {
-        let decoded = next.and_then(|batch| batch.map(|batch| Ok((batch.lane, decode_records(batch)?))).transpose());
+        let decoded =
+            next.and_then(|batch| batch.map(|batch| Ok((batch.lane, decode_records(batch)?))).transpose());
         let (partition, events) = match decoded {
             Ok(Some((lane, records))) => (lane.partition, records.map(|record| record.event)),
             Ok(None) => break None,
@@ -765,7 +834,9 @@ async fn publish_missing(
                 ordered.wait_for_key_order(&event).await?;
                 match Box::pin(limit.publish(&event)).await? {
                     Ok(ack) => ordered.record(ack),
-                    Err(reason) => return Ok(Some(StreamFailure::TooLarge(partial_message(&reason, restored_count)))),
+                    Err(reason) => {
+                        return Ok(Some(StreamFailure::TooLarge(partial_message(&reason, restored_count))));
+                    }
                 }
             }
             progress.events += 1;

@@ -4,7 +4,8 @@ use super::*;
 
 #[test]
 fn conflict_advice_deletes_no_data() {
-    let message = conflict_message(&["default/inv: the stream already contains other events".to_owned()], true);
+    let message =
+        conflict_message(&["default/inv: the stream already contains other events".to_owned()], true);
     assert!(message.contains("--missing-only") && !message.to_lowercase().contains("delete"), "{message}");
     assert!(conflict_message(&[], false).contains("--as"));
 }
@@ -12,9 +13,14 @@ fn conflict_advice_deletes_no_data() {
 #[test]
 fn restores_into_emptied_stream_only_if_named() {
     assert_eq!(StreamState::Empty.with_blockers(false, None), StreamState::Empty);
-    assert!(matches!(StreamState::Empty.with_blockers(true, None), StreamState::Conflict(reason) if reason.contains("--stream")));
+    assert!(
+        matches!(StreamState::Empty.with_blockers(true, None), StreamState::Conflict(reason) if reason.contains("--stream"))
+    );
     assert_eq!(StreamState::Complete.with_blockers(true, Some("a file".to_owned())), StreamState::Complete);
-    assert_eq!(StreamState::New.with_blockers(false, Some("a file".to_owned())), StreamState::Damaged("a file".to_owned()));
+    assert_eq!(
+        StreamState::New.with_blockers(false, Some("a file".to_owned())),
+        StreamState::Damaged("a file".to_owned())
+    );
 }
 
 #[test]

@@ -43,7 +43,9 @@ impl<'a> SizeLimitOverride<'a> {
             match self.send(event.clone()).await {
                 Ok(ack) => return Ok(Ok(ack)),
                 Err(error) if !is_too_large(&error) => return Err(error.into()),
-                Err(error) if Instant::now() >= deadline => return Ok(Err(self.too_large_message(&error.to_string()))),
+                Err(error) if Instant::now() >= deadline => {
+                    return Ok(Err(self.too_large_message(&error.to_string())));
+                }
                 Err(_) => sleep(RETRY_INTERVAL).await,
             }
         }
@@ -140,7 +142,13 @@ mod tests {
     #[test]
     fn command_sets_or_removes_size_label() {
         let update = "meridian stream update big --tenant shop";
-        assert_eq!(label_command("shop", "big", Some("9")), format!("{update} --label kafka.max.message.bytes=9"));
-        assert_eq!(label_command("shop", "big", None), format!("{update} --remove-label kafka.max.message.bytes"));
+        assert_eq!(
+            label_command("shop", "big", Some("9")),
+            format!("{update} --label kafka.max.message.bytes=9")
+        );
+        assert_eq!(
+            label_command("shop", "big", None),
+            format!("{update} --remove-label kafka.max.message.bytes")
+        );
     }
 }

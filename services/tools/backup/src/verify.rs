@@ -10,7 +10,7 @@ use meridian_types::{Lane, Offset, RegionId, StreamId};
 use crate::archive::Archive;
 use crate::create::tenant_client;
 use crate::manifest::{Manifest, StreamEntry};
-use crate::pack::{LaneKey, PackedBatch, LanePositions};
+use crate::pack::{LaneKey, LanePositions, PackedBatch};
 use crate::{BackupError, Location, Progress, ProgressCallback};
 
 /// The result of verifying a backup.
@@ -109,7 +109,9 @@ pub async fn verify(
             *matched_events += cluster.compare(entry, runs, &mut findings).await?;
         }
         let stream = format!("{}/{}", entry.tenant, entry.name);
-        report.findings.extend(findings.into_iter().map(|message| Finding { stream: stream.clone(), message }));
+        report
+            .findings
+            .extend(findings.into_iter().map(|message| Finding { stream: stream.clone(), message }));
     }
     Ok(report)
 }
@@ -165,7 +167,8 @@ impl LiveCluster {
                 return Ok(RangeHasher::default());
             }
         };
-        let stored_ranges = extents.into_iter().map(|extent| (extent.lane.into(), (extent.start, extent.end)));
+        let stored_ranges =
+            extents.into_iter().map(|extent| (extent.lane.into(), (extent.start, extent.end)));
         Ok(RangeHasher { stored_ranges: stored_ranges.collect(), runs: Vec::new(), last_run: HashMap::new() })
     }
 
@@ -177,7 +180,11 @@ impl LiveCluster {
         findings: &mut Vec<String>,
     ) -> Result<u64, BackupError> {
         let Some((client, name)) = self.names.get(&entry.id) else { return Ok(0) };
-        let range = |run: &HashedRange| LaneRange { lane: run.lane.to_lane(entry.id), start: run.first, end: run.next };
+        let range = |run: &HashedRange| LaneRange {
+            lane: run.lane.to_lane(entry.id),
+            start: run.first,
+            end: run.next,
+        };
         let ranges: Vec<LaneRange> = runs.runs.iter().map(range).collect();
         if ranges.is_empty() {
             return Ok(0);
@@ -190,10 +197,13 @@ impl LiveCluster {
             let description =
                 format!("offsets {} to {} of partition {partition} from {region}", run.first, run.next);
             match digest {
-                Ok(digest) if digest.blake3 == *run.hasher.finalize().as_bytes() => matched_events += digest.events,
+                Ok(digest) if digest.blake3 == *run.hasher.finalize().as_bytes() => {
+                    matched_events += digest.events
+                }
                 Ok(digest) => match digest.damaged {
                     Some((index, reason)) => {
-                        findings.push(format!("{description} are damaged in the cluster, at {index}: {reason}"));
+                        findings
+                            .push(format!("{description} are damaged in the cluster, at {index}: {reason}"));
                     }
                     None => mismatches.push((run, description)),
                 },
@@ -212,7 +222,9 @@ impl LiveCluster {
             };
             mismatches.retain(|(run, _)| is_retained(run));
             findings.extend(
-                mismatches.into_iter().map(|(_, description)| format!("{description} differ from the events in the cluster")),
+                mismatches
+                    .into_iter()
+                    .map(|(_, description)| format!("{description} differ from the events in the cluster")),
             );
         }
         Ok(matched_events)

@@ -9,7 +9,10 @@ use meridian_terminal::table::Column::{Number, Text};
 use meridian_terminal::{human, table};
 use serde_json::{Value, json};
 
-use super::common::{ConnectionArgs, IgnoreNotFoundArgs, ResourceName, with_suggestions, check_empty_list, to_failure, not_found};
+use super::common::{
+    ConnectionArgs, IgnoreNotFoundArgs, ResourceName, check_empty_list, not_found, to_failure,
+    with_suggestions,
+};
 use super::text::{self, unknown_item};
 
 /// Subcommands of `meridian budget`.
@@ -106,8 +109,10 @@ impl Set {
                 v1::Budget { organisation: organisation.clone(), name: name.clone(), ..Default::default() }
             }
             None => {
-                let suggestion =
-                    meridian_terminal::suggest::among(name, siblings.iter().map(|budget| budget.name.as_str()));
+                let suggestion = meridian_terminal::suggest::among(
+                    name,
+                    siblings.iter().map(|budget| budget.name.as_str()),
+                );
                 return Err(Failure::input(format!(
                     "{} does not exist{suggestion}; add --amount to create it",
                     self.which.title()
@@ -146,8 +151,14 @@ pub async fn run(command: Command) -> Outcome {
             let admin = args.asked.admin()?;
             let budget = args.build_budget(args.which.list_siblings(&admin).await?)?;
             let response = admin.put_budget(budget.clone()).await;
-            let response = with_suggestions(&admin, [ResourceName::Organisation(&args.which.organisation)], response).await?;
-            eprintln!("{} {}", args.which.title(), if response.changed { "was saved" } else { "is unchanged" });
+            let response =
+                with_suggestions(&admin, [ResourceName::Organisation(&args.which.organisation)], response)
+                    .await?;
+            eprintln!(
+                "{} {}",
+                args.which.title(),
+                if response.changed { "was saved" } else { "is unchanged" }
+            );
             if let Ok(Some(organisation)) = admin.organisation(&budget.organisation).await
                 && matches_no_tenant(&budget.labels, &organisation)
             {

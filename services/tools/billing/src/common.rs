@@ -114,7 +114,9 @@ impl<'a> ResourceName<'a> {
 
     /// Prints a warning if the name is not empty and no such resource exists.
     pub async fn warn_if_missing(self, admin: &Admin) {
-        if !self.as_str().is_empty() && !self.existing_names(admin).await.iter().any(|other| other == self.as_str()) {
+        if !self.as_str().is_empty()
+            && !self.existing_names(admin).await.iter().any(|other| other == self.as_str())
+        {
             eprintln!("meridian: {}", self.not_found(admin).await.message);
         }
     }
@@ -126,7 +128,12 @@ impl<'a> ResourceName<'a> {
             Self::Tenant(_) => ("tenant", "tenant"),
             Self::RateCard(_) => ("rate card", "rate-card"),
         };
-        not_found(&format!("{kind} {}", self.as_str()), self.as_str(), &self.existing_names(admin).await, command)
+        not_found(
+            &format!("{kind} {}", self.as_str()),
+            self.as_str(),
+            &self.existing_names(admin).await,
+            command,
+        )
     }
 }
 
@@ -144,8 +151,9 @@ pub async fn check_empty_list<T>(admin: &Admin, organisation: &str, items: &[T])
 /// Builds a not-found error for `name` that suggests similar `existing` names and points to `meridian <command> list`.
 pub fn not_found(description: &str, name: &str, existing: &[String], command: &str) -> Failure {
     let suggestion = suggest::among(name, existing.iter().map(String::as_str));
-    let message =
-        format!("{description} does not exist{suggestion}; run `meridian {command} list` to see the names you can access");
+    let message = format!(
+        "{description} does not exist{suggestion}; run `meridian {command} list` to see the names you can access"
+    );
     Failure { exit: Exit::Rejected, message: human::escape(&message) }
 }
 
@@ -180,7 +188,9 @@ pub async fn with_suggestions<T>(
     for name in names {
         let kind_matches = match name {
             ResourceName::Tenant(_) => reason == Some(Reason::TenantNotFound),
-            ResourceName::Organisation(_) | ResourceName::RateCard(_) => reason == Some(Reason::BillingNotFound),
+            ResourceName::Organisation(_) | ResourceName::RateCard(_) => {
+                reason == Some(Reason::BillingNotFound)
+            }
         };
         if !kind_matches || name.as_str().is_empty() || !failure.message.contains(name.as_str()) {
             continue;
@@ -206,7 +216,10 @@ mod tests {
             SdkError::Foreign { endpoints: "a:1".into(), code: "Unimplemented".into(), message: "no".into() };
         let failure = to_failure(unimplemented);
         assert_eq!(failure.exit, Exit::Rejected);
-        assert!(failure.message.starts_with("a:1: ") && failure.message.contains("upgrade all nodes"), "{failure:?}");
+        assert!(
+            failure.message.starts_with("a:1: ") && failure.message.contains("upgrade all nodes"),
+            "{failure:?}"
+        );
     }
 
     #[test]

@@ -40,8 +40,12 @@ pub async fn run(args: Args) -> Outcome {
         page_token: String::new(),
     };
     let admin = args.asked.admin()?;
-    let cost =
-        with_suggestions(&admin, [ResourceName::Organisation(&request.organisation)], admin.cost(request.clone()).await).await?;
+    let cost = with_suggestions(
+        &admin,
+        [ResourceName::Organisation(&request.organisation)],
+        admin.cost(request.clone()).await,
+    )
+    .await?;
     if args.json {
         output::json(&to_json(by, &cost))?;
     } else {

@@ -3,8 +3,8 @@
 //! Text from other users is escaped before it is printed, so that it cannot control the terminal. Amounts are always
 //! computed the same way as on the invoice.
 
-mod common;
 pub mod budget;
+mod common;
 pub mod cost;
 pub mod invoice;
 pub mod metering;
@@ -12,5 +12,5 @@ pub mod organisation;
 pub mod quota;
 pub mod rate_card;
 pub mod sink;
-pub mod usage;
 mod text;
+pub mod usage;

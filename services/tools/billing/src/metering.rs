@@ -8,10 +8,10 @@ use meridian_sdk::v1;
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::output::{self, Page};
 use meridian_terminal::table::Column::{Number, Text};
-use meridian_terminal::{human, timestamp, table};
+use meridian_terminal::{human, table, timestamp};
 use serde_json::{Value, json};
 
-use super::common::{ConnectionArgs, ConfirmArgs, to_failure};
+use super::common::{ConfirmArgs, ConnectionArgs, to_failure};
 use super::text;
 
 /// Subcommands of `meridian billing`.
@@ -86,8 +86,13 @@ pub async fn run(command: Command) -> Outcome {
             Ok(Exit::Ok)
         }
         Command::Reconcile(Reconcile { month, json, asked }) => {
-            let report = asked.admin()?.reconciliation(&text::month_param(month)).await.map_err(to_failure)?;
-            if json { output::json(&reconciliation_json(&report)) } else { output::text(reconciliation_page(&report).text()) }?;
+            let report =
+                asked.admin()?.reconciliation(&text::month_param(month)).await.map_err(to_failure)?;
+            if json {
+                output::json(&reconciliation_json(&report))
+            } else {
+                output::text(reconciliation_page(&report).text())
+            }?;
             Ok(if alarm_count(&report) == 0 { Exit::Ok } else { Exit::CheckFailed })
         }
     }
@@ -116,7 +121,10 @@ async fn start(args: &Start) -> Outcome {
 
 fn describe_metering(metering: &v1::Metering) -> String {
     let window = human::exact_time(Duration::from_millis(metering.window_ms));
-    format!("usage metering is enabled from {}, in windows of {window}", timestamp::format_utc(metering.since_ms))
+    format!(
+        "usage metering is enabled from {}, in windows of {window}",
+        timestamp::format_utc(metering.since_ms)
+    )
 }
 
 /// Formats a timestamp. Returns an empty string for 0, which means unset.
@@ -175,7 +183,13 @@ fn reconciliation_page(report: &v1::GetReconciliationResponse) -> Page {
     if !report.differences.is_empty() {
         let rows = report.differences.iter().map(|row| {
             let state = if row.alarm { "ALARM" } else { "explained" };
-            vec![state.to_owned(), row.check.clone(), format_time(row.window_ms), location(row), row.message.clone()]
+            vec![
+                state.to_owned(),
+                row.check.clone(),
+                format_time(row.window_ms),
+                location(row),
+                row.message.clone(),
+            ]
         });
         page.line("");
         table::append(
@@ -186,7 +200,10 @@ fn reconciliation_page(report: &v1::GetReconciliationResponse) -> Page {
     }
     let (month, alarms) = (human::escape(&report.month), alarm_count(report));
     let explained = human::pluralise(report.differences.len() as u64 - alarms, "difference");
-    page.line(format_args!("\n{month}: {}; {explained} with a known cause", human::pluralise(alarms, "alarm")));
+    page.line(format_args!(
+        "\n{month}: {}; {explained} with a known cause",
+        human::pluralise(alarms, "alarm")
+    ));
     page
 }
 

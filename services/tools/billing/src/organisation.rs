@@ -3,13 +3,15 @@
 use clap::{Args, Subcommand};
 use meridian_sdk::{Admin, Reason, v1};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::suggest::HasReason as _;
 use meridian_terminal::output::{self, Page};
+use meridian_terminal::suggest::HasReason as _;
 use meridian_terminal::table::Column::{Number, Text};
-use meridian_terminal::{human, timestamp, table};
+use meridian_terminal::{human, table, timestamp};
 use serde_json::{Value, json};
 
-use super::common::{ConnectionArgs, IgnoreNotFoundArgs, ResourceName, ConfirmArgs, with_suggestions, to_failure};
+use super::common::{
+    ConfirmArgs, ConnectionArgs, IgnoreNotFoundArgs, ResourceName, to_failure, with_suggestions,
+};
 use super::text::{self, unknown_item};
 
 /// Maximum number of attempts at an update that conflicts with concurrent changes.
@@ -150,7 +152,10 @@ fn parse_tenant_label(text: &str) -> Result<(String, (String, String)), String> 
     Ok((tenant, human::parse_label(&label)?))
 }
 
-fn tenant_mut<'a>(organisation: &'a mut v1::Organisation, name: &str) -> Result<&'a mut v1::OrganisationTenant, Failure> {
+fn tenant_mut<'a>(
+    organisation: &'a mut v1::Organisation,
+    name: &str,
+) -> Result<&'a mut v1::OrganisationTenant, Failure> {
     match organisation.tenants.iter().position(|tenant| tenant.name == name) {
         Some(index) => Ok(&mut organisation.tenants[index]),
         None => Err(unknown_item("tenant", name, organisation.tenants.iter().map(|tenant| &tenant.name))),
@@ -169,7 +174,9 @@ impl SetArgs {
         }
         for name in &self.tenant {
             if !organisation.tenants.iter().any(|tenant| tenant.name == *name) {
-                organisation.tenants.push(v1::OrganisationTenant { name: name.clone(), ..Default::default() });
+                organisation
+                    .tenants
+                    .push(v1::OrganisationTenant { name: name.clone(), ..Default::default() });
             }
         }
         for (name, label) in &self.tenant_label {
@@ -179,7 +186,10 @@ impl SetArgs {
     }
 
     fn names(&self) -> impl Iterator<Item = ResourceName<'_>> {
-        self.tenant.iter().map(|name| ResourceName::Tenant(name)).chain(self.rate_card.as_deref().map(ResourceName::RateCard))
+        self.tenant
+            .iter()
+            .map(|name| ResourceName::Tenant(name))
+            .chain(self.rate_card.as_deref().map(ResourceName::RateCard))
     }
 }
 
@@ -277,7 +287,11 @@ async fn update(Update { organisation: name, given, taken, asked }: &Update) -> 
     let changed = loop {
         let version = current.version;
         match admin.put_organisation(given.apply_to(taken.remove_from(current))?, Some(version)).await {
-            Err(error) if error.reason() == Some(Reason::VersionConflict) && attempts < MAX_UPDATE_ATTEMPTS => attempts += 1,
+            Err(error)
+                if error.reason() == Some(Reason::VersionConflict) && attempts < MAX_UPDATE_ATTEMPTS =>
+            {
+                attempts += 1
+            }
             result => break with_suggestions(&admin, given.names(), result).await?.changed,
         }
         current = fetch_existing(&admin, name).await?;
@@ -335,13 +349,17 @@ fn detail_page(organisation: &v1::Organisation) -> Page {
         ));
     }
     page.line("");
-    let rows = organisation.tenants.iter().map(|tenant| vec![tenant.name.clone(), text::format_labels(&tenant.labels)]);
+    let rows = organisation
+        .tenants
+        .iter()
+        .map(|tenant| vec![tenant.name.clone(), text::format_labels(&tenant.labels)]);
     table::append(&mut page, &[Text("tenant"), Text("labels")], rows);
     page
 }
 
 fn to_json(organisation: &v1::Organisation) -> Value {
-    let tenants = organisation.tenants.iter().map(|tenant| json!({ "name": tenant.name, "labels": tenant.labels }));
+    let tenants =
+        organisation.tenants.iter().map(|tenant| json!({ "name": tenant.name, "labels": tenant.labels }));
     json!({
         "name": organisation.name, "display_name": organisation.display_name, "owners": organisation.owners, "labels": organisation.labels,
         "tenants": tenants.collect::<Value>(), "rate_card": organisation.rate_card, "id": organisation.id, "version": organisation.version,
@@ -362,7 +380,8 @@ mod tests {
     }
 
     fn apply_update(before: v1::Organisation, args: &str) -> Result<v1::Organisation, String> {
-        let Update { given, taken, .. } = TestCli::parse_from(format!("update acme {args}").split(' ')).update;
+        let Update { given, taken, .. } =
+            TestCli::parse_from(format!("update acme {args}").split(' ')).update;
         let after = taken.check(&before).and_then(|()| given.apply_to(taken.remove_from(before)));
         after.map_err(|failure| failure.message)
     }
@@ -376,7 +395,8 @@ mod tests {
     fn update_changes_only_given_fields() {
         assert_eq!(apply_update(acme(), "--tenant shop --owner user:ada"), Ok(acme()));
         let after = to_json(
-            &apply_update(acme(), "--remove-tenant lab --tenant-label shop:project=web --no-rate-card").unwrap(),
+            &apply_update(acme(), "--remove-tenant lab --tenant-label shop:project=web --no-rate-card")
+                .unwrap(),
         );
         assert_eq!(
             after["tenants"],
@@ -398,7 +418,10 @@ mod tests {
             ("--tenant-label shpo:team=a", "shop"),
         ] {
             let message = apply_update(acme(), args).unwrap_err();
-            assert!(message.ends_with(&format!("(did you mean {suggestion}?); nothing was changed")), "{message}");
+            assert!(
+                message.ends_with(&format!("(did you mean {suggestion}?); nothing was changed")),
+                "{message}"
+            );
         }
         assert!(parse_tenant_label("team=a:b").is_err() && parse_tenant_label("shop:team").is_err());
     }

@@ -9,7 +9,9 @@ use meridian_terminal::table::Column::{Number, Text};
 use meridian_terminal::{human, table};
 use serde_json::{Map, Value, json};
 
-use super::common::{ConnectionArgs, IgnoreNotFoundArgs, ResourceName, with_suggestions, to_failure, not_found};
+use super::common::{
+    ConnectionArgs, IgnoreNotFoundArgs, ResourceName, not_found, to_failure, with_suggestions,
+};
 
 /// Subcommands of `meridian quota`.
 #[derive(Debug, Subcommand)]
@@ -198,7 +200,10 @@ pub async fn run(command: Command) -> Outcome {
             let admin = region.map_or_else(|| asked.admin(), |region| asked.admin_in(region))?;
             let response = fetch_quotas(&admin, &SubjectArgs { tenant, principal }.unlimited()).await?;
             match json {
-                true => response.quotas.iter().try_for_each(|row| output::json(&to_json(row, &response.region)))?,
+                true => response
+                    .quotas
+                    .iter()
+                    .try_for_each(|row| output::json(&to_json(row, &response.region)))?,
                 false => output::text(list_page(&response).text())?,
             }
         }
@@ -206,10 +211,18 @@ pub async fn run(command: Command) -> Outcome {
             let (admin, quota) = (asked.admin()?, subject.unlimited());
             let subject = subject_name(&quota);
             if !delete_quota(&admin, &quota).await? {
-                let quotas = fetch_quotas(&admin, &v1::Quota::default()).await.map(|quotas| quotas.quotas).unwrap_or_default();
+                let quotas = fetch_quotas(&admin, &v1::Quota::default())
+                    .await
+                    .map(|quotas| quotas.quotas)
+                    .unwrap_or_default();
                 let names: Vec<String> =
                     quotas.iter().filter_map(|row| row.quota.as_ref().map(subject_name)).collect();
-                return if_there.handle_missing(not_found(&format!("quota of {subject}"), &subject, &names, "quota"));
+                return if_there.handle_missing(not_found(
+                    &format!("quota of {subject}"),
+                    &subject,
+                    &names,
+                    "quota",
+                ));
             }
             eprintln!("{}", describe_limits(&quota));
         }
@@ -228,7 +241,8 @@ async fn fetch_quotas(admin: &Admin, subject: &v1::Quota) -> Result<v1::ListQuot
 }
 
 async fn delete_quota(admin: &Admin, subject: &v1::Quota) -> Result<bool, Failure> {
-    let request = v1::DeleteQuotaRequest { tenant: subject.tenant.clone(), principal: subject.principal.clone() };
+    let request =
+        v1::DeleteQuotaRequest { tenant: subject.tenant.clone(), principal: subject.principal.clone() };
     admin.delete_quota(request).await.map_err(to_failure)
 }
 
@@ -238,7 +252,14 @@ async fn set(Set { whose: subject, limits, asked }: &Set) -> Result<(), Failure>
     let quota = limits.apply_to(before.unwrap_or_else(|| unlimited.clone()));
     let changed = match quota == unlimited {
         true => delete_quota(&admin, &quota).await?,
-        false => with_suggestions(&admin, [ResourceName::Tenant(&quota.tenant)], admin.put_quota(quota.clone()).await).await?,
+        false => {
+            with_suggestions(
+                &admin,
+                [ResourceName::Tenant(&quota.tenant)],
+                admin.put_quota(quota.clone()).await,
+            )
+            .await?
+        }
     };
     eprintln!("{}{}", if changed { "" } else { "quota unchanged: " }, describe_limits(&quota));
     Ok(())
@@ -259,8 +280,7 @@ fn list_page(response: &v1::ListQuotasResponse) -> Page {
     let mut rows = Vec::new();
     for status in &response.quotas {
         let Some(quota) = &status.quota else { continue };
-        for (field, used) in fields(quota).into_iter().zip(fields(&status.used.clone().unwrap_or_default()))
-        {
+        for (field, used) in fields(quota).into_iter().zip(fields(&status.used.clone().unwrap_or_default())) {
             let Some(limit) = field.value.map(field.formatter) else { continue };
             let state = if status.reached.iter().any(|name| name == field.name) { "reached" } else { "" };
             let used = used.value.map(field.formatter).unwrap_or_default();
@@ -306,7 +326,10 @@ mod tests {
     fn set_preserves_omitted_limits() {
         let first = parse_set("--tenant shop --ingress 10MiB/s --requests 1000 --streams 0").unwrap();
         let quota = first.limits.apply_to(first.whose.unlimited());
-        assert_eq!(describe_limits(&quota), "tenant:shop is limited to ingress 10.0 MiB/s, requests 1,000/s, streams 0");
+        assert_eq!(
+            describe_limits(&quota),
+            "tenant:shop is limited to ingress 10.0 MiB/s, requests 1,000/s, streams 0"
+        );
         let quota = parse_set("--tenant shop --requests none --stored 1GB").unwrap().limits.apply_to(quota);
         let limits =
             [quota.ingress_bytes_per_second, quota.requests_per_second, quota.streams, quota.stored_bytes];

@@ -9,10 +9,10 @@ use meridian_rating::Card;
 use meridian_sdk::v1;
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::table::Column::{Number, Text};
-use meridian_terminal::{human, timestamp, output, table};
+use meridian_terminal::{human, output, table, timestamp};
 use serde_json::{Value, json};
 
-use super::common::{ConnectionArgs, IgnoreNotFoundArgs, ResourceName, ConfirmArgs, to_failure};
+use super::common::{ConfirmArgs, ConnectionArgs, IgnoreNotFoundArgs, ResourceName, to_failure};
 
 /// Read limit for a rate card file, far above the size of a valid card in any encoding.
 const MAX_FILE_BYTES: u64 = 1 << 20;
@@ -105,7 +105,12 @@ pub async fn run(command: Command) -> Outcome {
                 cards.iter().try_for_each(|card| output::json(&to_json(card)))?;
             } else {
                 let row = |card: v1::RateCard| {
-                    vec![card.name, card.version.to_string(), card.currency, timestamp::format_utc(card.changed_at_ms)]
+                    vec![
+                        card.name,
+                        card.version.to_string(),
+                        card.currency,
+                        timestamp::format_utc(card.changed_at_ms),
+                    ]
                 };
                 let columns = [Text("rate card"), Number("version"), Text("currency"), Text("changed")];
                 output::text(table::page(&columns, cards.into_iter().map(row)).text())?;
@@ -126,8 +131,10 @@ pub async fn run(command: Command) -> Outcome {
 
 /// Reads a rate card file and returns its text and the parsed card.
 fn read_card(file: &Path) -> Result<(String, Card), Failure> {
-    let text = if file == Path::new("-") { read_text(io::stdin()) } else { File::open(file).and_then(read_text) };
-    let input_error = |reason: String| Failure::input(human::escape_lines(&format!("{}: {reason}", file.display())));
+    let text =
+        if file == Path::new("-") { read_text(io::stdin()) } else { File::open(file).and_then(read_text) };
+    let input_error =
+        |reason: String| Failure::input(human::escape_lines(&format!("{}: {reason}", file.display())));
     let text = text.map_err(|error| input_error(error.to_string()))?;
     let card = Card::parse(&text).map_err(|error| input_error(error.to_string()))?;
     Ok((text, card))

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use meridian_connect::target::ClusterTarget;
 use meridian_sdk::Client;
-use meridian_sinks::{Config, SinkEvent, RunOptions, SinkError, Source as _, SinkStatus};
+use meridian_sinks::{Config, RunOptions, SinkError, SinkEvent, SinkStatus, Source as _};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::human::{self, escape};
 use meridian_terminal::signals::Signals;
 use meridian_terminal::table::Column::{Number, Text};
-use meridian_terminal::{timestamp, output, table};
+use meridian_terminal::{output, table, timestamp};
 use meridian_types::TenantName;
 use serde_json::json;
 
@@ -107,15 +107,20 @@ fn log_event(sink: &str, event: SinkEvent) {
 }
 
 async fn check(sinks: &SinkArgs) -> Outcome {
-    let check_result = meridian_sinks::check(&Config::read(&sinks.config).map_err(to_failure)?, &sinks.client()?)
-        .await
-        .map_err(to_failure)?;
+    let check_result =
+        meridian_sinks::check(&Config::read(&sinks.config).map_err(to_failure)?, &sinks.client()?)
+            .await
+            .map_err(to_failure)?;
     let rows = check_result.iter().map(|check_result| match &check_result.result {
         Ok(details) => vec![check_result.sink.clone(), "yes".to_owned(), details.clone()],
         Err(reason) => vec![check_result.sink.clone(), "NO".to_owned(), reason.clone()],
     });
     output::text(table::page(&[Text("sink"), Text("ok"), Text("details")], rows).text())?;
-    Ok(if check_result.iter().all(|check_result| check_result.result.is_ok()) { Exit::Ok } else { Exit::CheckFailed })
+    Ok(if check_result.iter().all(|check_result| check_result.result.is_ok()) {
+        Exit::Ok
+    } else {
+        Exit::CheckFailed
+    })
 }
 
 async fn status(sinks: &SinkArgs, json: bool) -> Outcome {

@@ -61,7 +61,8 @@ mod tests {
 
     #[test]
     fn last_month_crosses_year_boundary() {
-        let parse = |text| parse_month_relative(text, "2027-01".parse().unwrap()).map(|month| month.to_string());
+        let parse =
+            |text| parse_month_relative(text, "2027-01".parse().unwrap()).map(|month| month.to_string());
         assert_eq!(
             [parse("last"), parse("this"), parse("2026-03")].map(Result::unwrap),
             ["2026-12", "2027-01", "2026-03"]

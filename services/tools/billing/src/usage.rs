@@ -6,7 +6,7 @@ use meridian_sdk::v1;
 use meridian_terminal::exit::{Exit, Outcome};
 use meridian_terminal::output::{self, Page};
 use meridian_terminal::table::Column::{self, Number, Text};
-use meridian_terminal::{human, timestamp, table};
+use meridian_terminal::{human, table, timestamp};
 use serde_json::{Map, Value, json};
 
 use super::common::{ConnectionArgs, ResourceName, to_failure};
@@ -126,7 +126,8 @@ pub async fn run(args: Args) -> Outcome {
     let usage = admin.usage(request.clone()).await.map_err(to_failure)?;
     if usage.rows.is_empty() {
         // A deleted organisation or tenant may have had usage, so an unknown name is only a warning.
-        for name in [ResourceName::Organisation(&request.organisation), ResourceName::Tenant(&request.tenant)] {
+        for name in [ResourceName::Organisation(&request.organisation), ResourceName::Tenant(&request.tenant)]
+        {
             name.warn_if_missing(&admin).await;
         }
     }
@@ -149,7 +150,14 @@ fn usage_page(by: &[&str], usage: &v1::GetUsageResponse) -> Page {
         page.line("\nAdjustments included above (usage recorded after its window was sealed):");
         let rows = usage.adjustments.iter().cloned().map(|row| {
             let quantity = text::format_quantity(&row.meter, &row.counted);
-            vec![timestamp::format_utc(row.window_ms), row.tenant, row.region, row.meter, quantity, row.reason]
+            vec![
+                timestamp::format_utc(row.window_ms),
+                row.tenant,
+                row.region,
+                row.meter,
+                quantity,
+                row.reason,
+            ]
         });
         let columns = [
             Text("window"),
@@ -174,7 +182,10 @@ fn finality_note(usage: &v1::GetUsageResponse) -> String {
             format!("{month}: all usage windows are sealed")
         }
         ms => {
-            format!("{month}: sealed through {}; usage after that time may still increase", timestamp::format_utc(ms))
+            format!(
+                "{month}: sealed through {}; usage after that time may still increase",
+                timestamp::format_utc(ms)
+            )
         }
     }
 }
@@ -183,7 +194,9 @@ fn to_json(by: &[&str], usage: &v1::GetUsageResponse) -> Value {
     let rows = usage.rows.iter().map(|row| {
         let keys = by.iter().copied().zip(row.keys.iter().map(String::as_str));
         let quantities = Meter::ALL.map(|meter| (meter.as_str(), quantity(row, meter)));
-        keys.chain(quantities).map(|(name, value)| (name.to_owned(), Value::from(value))).collect::<Map<_, _>>()
+        keys.chain(quantities)
+            .map(|(name, value)| (name.to_owned(), Value::from(value)))
+            .collect::<Map<_, _>>()
     });
     let adjustments = usage.adjustments.iter().map(|row| {
         json!({

@@ -86,7 +86,8 @@ impl ClockReading {
     /// Computes the offset as NTP does (RFC 5905). `sent_ms` and `returned_ms` are local times; `received_ms` and
     /// `replied_ms` are the node's times.
     pub fn new(sent_ms: u64, received_ms: u64, replied_ms: u64, returned_ms: u64) -> Self {
-        let [sent_ms, received_ms, replied_ms, returned_ms] = [sent_ms, received_ms, replied_ms, returned_ms].map(u64::cast_signed);
+        let [sent_ms, received_ms, replied_ms, returned_ms] =
+            [sent_ms, received_ms, replied_ms, returned_ms].map(u64::cast_signed);
         let round_trip_ms = (returned_ms - sent_ms) - (replied_ms - received_ms);
         Self {
             ahead_ms: ((received_ms - sent_ms) + (replied_ms - returned_ms)) / 2,

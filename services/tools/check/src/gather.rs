@@ -14,7 +14,7 @@ use meridian_sdk::{Admin, SdkError};
 use meridian_terminal::exit::Failure;
 use meridian_types::{Clock as _, NodeId, SystemClock};
 
-use super::facts::{ClockReading, ClusterFacts, NodeFacts, RegionFacts, NoReport, NodeReport};
+use super::facts::{ClockReading, ClusterFacts, NoReport, NodeFacts, NodeReport, RegionFacts};
 
 /// Maximum number of extra clock readings taken to get the uncertainty within `CLOCK_TOLERANCE_MS`.
 const MAX_CLOCK_RETRIES: usize = 2;
@@ -39,7 +39,8 @@ pub async fn gather(target: &Target, timeout: Duration, log_lines: u32) -> Resul
     let reachable = overview.regions.iter().filter(|region| region.unreachable.is_empty());
     let clients = reachable.filter_map(|region| clients.iter().find(|client| client.name == region.name));
     let request = GetNodeRequest { measure: true, log_lines };
-    let nodes = overview.regions.iter().flat_map(|region| region.nodes.iter().map(move |node| (region, node)));
+    let nodes =
+        overview.regions.iter().flat_map(|region| region.nodes.iter().map(move |node| (region, node)));
     let nodes = nodes.map(|(region, node)| query_node(&admin, region, node, request));
     let (regions, nodes) = join(join_all(clients.map(query_region)), join_all(nodes)).await;
     Ok(ClusterFacts { regions: regions.into_iter().flatten().collect(), nodes, names, overview })
@@ -92,10 +93,11 @@ async fn query_node(
 }
 
 async fn fetch_report(admin: &Admin, request: GetNodeRequest) -> Result<NodeReport, NoReport> {
-    let (response, mut clock) = examine(admin, request).await.map_err(|error| match is_unimplemented(&error) {
-        true => NoReport::OldVersion,
-        false => NoReport::RequestFailed(error.to_string()),
-    })?;
+    let (response, mut clock) =
+        examine(admin, request).await.map_err(|error| match is_unimplemented(&error) {
+            true => NoReport::OldVersion,
+            false => NoReport::RequestFailed(error.to_string()),
+        })?;
     // The first request may have waited for a connection, which inflates the uncertainty.
     for _ in 0..MAX_CLOCK_RETRIES {
         if clock.is_none_or(|clock| clock.uncertainty_ms <= CLOCK_TOLERANCE_MS) {
@@ -120,6 +122,8 @@ async fn examine(
     let response = admin.examine(request).await?;
     let returned_ms = SystemClock.now().0;
     let condition = response.condition.as_ref();
-    let clock = condition.map(|condition| ClockReading::new(sent_ms, condition.asked_at_ms, condition.answered_at_ms, returned_ms));
+    let clock = condition.map(|condition| {
+        ClockReading::new(sent_ms, condition.asked_at_ms, condition.answered_at_ms, returned_ms)
+    });
     Ok((response, clock))
 }

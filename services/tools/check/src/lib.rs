@@ -6,8 +6,8 @@
 mod facts;
 mod finding;
 mod gather;
-mod rules;
 mod page;
+mod rules;
 
 use std::time::Duration;
 

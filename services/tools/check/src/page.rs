@@ -16,7 +16,9 @@ pub fn render(findings: &[Finding], names: &NodeNames, all: bool) -> String {
     let visible: Vec<&Finding> =
         findings.iter().filter(|finding| all || finding.verdict != Verdict::Ok).collect();
     // Print advice that applies to several nodes only once.
-    for group in visible.chunk_by(|previous, next| (previous.verdict, &previous.advice) == (next.verdict, &next.advice)) {
+    for group in visible
+        .chunk_by(|previous, next| (previous.verdict, &previous.advice) == (next.verdict, &next.advice))
+    {
         group.iter().for_each(|finding| page += &format_finding(finding, names));
         if let Some(Finding { advice, manual, .. }) = group.first().filter(|first| !first.advice.is_empty()) {
             let manual = manual.map(|manual| format!(" ({manual})")).unwrap_or_default();
@@ -48,7 +50,8 @@ fn format_finding(finding: &Finding, names: &NodeNames) -> String {
 fn passed_checks(findings: &[Finding]) -> Vec<String> {
     let findings_of = |check: Check| findings.iter().filter(move |finding| finding.check == check);
     let has_passed = |check: &Check| {
-        findings_of(*check).next().is_some() && findings_of(*check).all(|finding| finding.verdict == Verdict::Ok)
+        findings_of(*check).next().is_some()
+            && findings_of(*check).all(|finding| finding.verdict == Verdict::Ok)
     };
     Check::value_variants().iter().copied().filter(has_passed).map(check_name).collect()
 }

@@ -101,7 +101,12 @@ fn unique_host_name(node: &v1::Node, nodes: &[v1::Node]) -> Option<String> {
     let full = host_name(&node.endpoint)?;
     let short = full.split('.').next().unwrap_or(full);
     let is_unique = |name: &str, shorten: fn(&str) -> &str| {
-        nodes.iter().filter_map(|other| host_name(&other.endpoint)).filter(|other| shorten(other) == name).count() == 1
+        nodes
+            .iter()
+            .filter_map(|other| host_name(&other.endpoint))
+            .filter(|other| shorten(other) == name)
+            .count()
+            == 1
     };
     let name = if is_unique(short, |host| host.split('.').next().unwrap_or(host)) {
         short

@@ -36,7 +36,9 @@ pub struct ConnectionOptions {
 }
 
 impl From<ConnectionOptions> for Settings {
-    fn from(ConnectionOptions { cluster, region, endpoint, context, tenant, credentials }: ConnectionOptions) -> Self {
+    fn from(
+        ConnectionOptions { cluster, region, endpoint, context, tenant, credentials }: ConnectionOptions,
+    ) -> Self {
         Self { cluster, region, endpoints: endpoint, context, tenant, credentials: credentials.into() }
     }
 }

@@ -5,15 +5,15 @@ use std::sync::Once;
 use std::time::Duration;
 
 use meridian_sdk::settings::cluster_file::RegionEntry;
-use meridian_sdk::settings::{Resolved, Destination, env_var};
+use meridian_sdk::settings::{Destination, Resolved, env_var};
 use meridian_sdk::v1::GetTopologyResponse;
 use meridian_sdk::{Admin, Client, ClientOptions, ContextName, Settings, SettingsError};
 use meridian_terminal::exit::{Failure, set_auth_advice};
 use meridian_terminal::human;
 use meridian_types::{NodeId, TenantName};
 
-use crate::names::{NodeNames, NodeArg};
-use crate::options::{CredentialArgs, ConnectionOptions, CONNECTION_HEADING};
+use crate::names::{NodeArg, NodeNames};
+use crate::options::{CONNECTION_HEADING, ConnectionOptions, CredentialArgs};
 
 /// Interval between checks for unresponsive nodes. A notice is printed after `STALL_POLLS` consecutive failed checks.
 const STALL_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -67,7 +67,11 @@ impl ClusterTarget {
     }
 
     /// Returns a client for each region, for the streams of `tenant`.
-    pub async fn tenant_regions(&self, tenant: TenantName, retry_for: Duration) -> Result<Vec<RegionClient>, Failure> {
+    pub async fn tenant_regions(
+        &self,
+        tenant: TenantName,
+        retry_for: Duration,
+    ) -> Result<Vec<RegionClient>, Failure> {
         let mut target = self.target();
         target.options.tenant = Some(tenant);
         target.all_regions(retry_for).await
@@ -116,7 +120,15 @@ impl ClusterTarget {
 
     fn target(&self) -> Target {
         let Self { cluster, endpoint, context, credentials } = self.clone();
-        Target { options: ConnectionOptions { cluster, endpoint, context, credentials, ..ConnectionOptions::default() } }
+        Target {
+            options: ConnectionOptions {
+                cluster,
+                endpoint,
+                context,
+                credentials,
+                ..ConnectionOptions::default()
+            },
+        }
     }
 }
 
@@ -172,7 +184,9 @@ impl Target {
 
     /// Returns the target that `--cluster FILE` alone selects.
     pub fn from_cluster_file(cluster: &Path) -> Self {
-        Self { options: ConnectionOptions { cluster: Some(cluster.to_owned()), ..ConnectionOptions::default() } }
+        Self {
+            options: ConnectionOptions { cluster: Some(cluster.to_owned()), ..ConnectionOptions::default() },
+        }
     }
 
     fn settings(&self) -> Result<Resolved, Failure> {
@@ -280,7 +294,8 @@ impl Target {
             Destination::Cluster(file) => file,
             Destination::Nodes(nodes) => {
                 let (admin, regions) = discover_regions(client(&settings, nodes.clone(), retry_for)?).await?;
-                let single_node = |nodes: Vec<NodeId>| nodes.into_iter().map(|node| admin.at([node])).collect();
+                let single_node =
+                    |nodes: Vec<NodeId>| nodes.into_iter().map(|node| admin.at([node])).collect();
                 return Ok(regions.into_iter().map(|(name, nodes)| (name, single_node(nodes))).collect());
             }
         };
@@ -360,7 +375,8 @@ fn connect(settings: &Resolved, endpoints: Vec<String>, options: ClientOptions) 
 
 /// Warns once if the API key would be sent without TLS, where it can be intercepted.
 fn warn_if_key_unencrypted(client: &Client) {
-    let Some(endpoint) = client.shows_key_in_plain_to().filter(|_| env_var(ALLOW_PLAIN_KEY_VAR).is_none()) else {
+    let Some(endpoint) = client.shows_key_in_plain_to().filter(|_| env_var(ALLOW_PLAIN_KEY_VAR).is_none())
+    else {
         return;
     };
     PLAIN_KEY_WARNING.call_once(|| {

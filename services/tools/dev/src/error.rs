@@ -24,45 +24,30 @@ pub enum DevError {
     #[error("--regions: {0}")]
     InvalidRegions(String),
     /// The directory is a single node's data directory.
-    #[error("{} is the data directory of a single node; pass the directory of the whole local cluster, or a new directory", folder.display())]
-    NodeDataDir {
-        dir: PathBuf,
-    },
+    #[error("{} is the data directory of a single node; pass the directory of the whole local cluster, or a new directory", dir.display())]
+    NodeDataDir { dir: PathBuf },
     /// The directory contains a cluster with different regions.
     #[error(
         "{} contains a local cluster with regions {existing}, not {requested}: omit --regions to resume that \
          cluster, or use another --data directory",
-        folder.display()
+        dir.display()
     )]
-    RegionsMismatch {
-        dir: PathBuf,
-        existing: String,
-        requested: String,
-    },
+    RegionsMismatch { dir: PathBuf, existing: String, requested: String },
     /// The directory contains a cluster with a different number of nodes.
     #[error(
         "{} contains a local cluster with {existing} in region {region}, not {requested}. An existing cluster \
          cannot be resized with --nodes; omit --nodes to resume the cluster, or use another --data \
          directory",
-        folder.display()
+        dir.display()
     )]
-    NodeCountMismatch {
-        dir: PathBuf,
-        region: RegionName,
-        existing: usize,
-        requested: u32,
-    },
+    NodeCountMismatch { dir: PathBuf, region: RegionName, existing: usize, requested: u32 },
     /// The directory contains a cluster with a different base port.
     #[error(
         "{} contains a local cluster with base port {existing}, not {requested}. The ports of an existing \
          cluster cannot change; omit --base-port to resume the cluster, or use another --data directory",
-        folder.display()
+        dir.display()
     )]
-    BasePortMismatch {
-        dir: PathBuf,
-        existing: u16,
-        requested: u16,
-    },
+    BasePortMismatch { dir: PathBuf, existing: u16, requested: u16 },
     /// The port range would extend beyond 65535.
     #[error("--base-port {base}: with {}, the highest port would be {last}, which exceeds 65535; choose a lower base port", counted(*nodes, "node"))]
     BasePortTooHigh {
@@ -113,10 +98,7 @@ pub enum DevError {
     },
     /// The plan cannot be read.
     #[error("{}: this release cannot read the local cluster's layout: {reason}", file.display())]
-    Plan {
-        file: PathBuf,
-        reason: String,
-    },
+    Plan { file: PathBuf, reason: String },
     /// A node died before it was ready.
     #[error("{node} exited before it was ready: {reason}{}", format_log_tail(log_tail))]
     Died {
@@ -142,10 +124,7 @@ pub enum DevError {
     #[error("{0} is already running")]
     AlreadyRunning(String),
     #[error("{}: {source}", path.display())]
-    Io {
-        path: PathBuf,
-        source: io::Error,
-    },
+    Io { path: PathBuf, source: io::Error },
 }
 
 fn format_log_tail(log: &str) -> String {

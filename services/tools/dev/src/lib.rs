@@ -9,11 +9,11 @@
 
 mod cluster_file;
 mod error;
-mod supervisor;
+mod local_cluster;
 mod plan;
 mod ready;
 mod security;
-mod local_cluster;
+mod supervisor;
 
 use std::future::Future;
 use std::path::PathBuf;
@@ -27,8 +27,8 @@ use tokio_util::sync::CancellationToken;
 
 pub use cluster_file::{ClusterFile, ClusterNode, ClusterRegion};
 pub use error::DevError;
-pub use plan::{Plan, PlannedNode, PlannedRegion};
 pub use local_cluster::LocalCluster;
+pub use plan::{Plan, PlannedNode, PlannedRegion};
 
 /// Options of `meridian dev`. A `None` field takes its value from the existing cluster, or the default for a new one.
 #[derive(Clone, Debug)]
@@ -105,9 +105,7 @@ impl std::fmt::Debug for Launcher {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DevEvent {
     /// A region has two nodes, so it cannot tolerate a failure.
-    NoFaultTolerance {
-        region: RegionName,
-    },
+    NoFaultTolerance { region: RegionName },
     /// The CA of a secure cluster was missing and has been recreated.
     CaRecreated {
         /// Path of the new CA certificate.
@@ -133,14 +131,9 @@ pub enum DevEvent {
         after: Duration,
     },
     /// A node exited unexpectedly or failed to start.
-    Died {
-        node: String,
-        reason: String,
-    },
+    Died { node: String, reason: String },
     /// A node was removed from the cluster and will not be restarted.
-    Removed {
-        node: String,
-    },
+    Removed { node: String },
     /// A node that died will be restarted.
     Respawning {
         node: String,
@@ -148,13 +141,9 @@ pub enum DevEvent {
         after: Duration,
     },
     /// A node stopped on request.
-    Stopped {
-        node: String,
-    },
+    Stopped { node: String },
     /// `cluster.json` could not be written.
-    ClusterFileError {
-        error: String,
-    },
+    ClusterFileError { error: String },
 }
 
 impl std::fmt::Display for DevEvent {

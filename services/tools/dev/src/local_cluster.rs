@@ -13,8 +13,8 @@ use tokio::task::JoinHandle;
 
 use super::cluster_file::ClusterFileWriter;
 use super::error::io_error;
-use super::supervisor::{NodeSupervisor, NodeCommand, State, read_log_tail};
 use super::plan::PreparedCluster;
+use super::supervisor::{NodeCommand, NodeSupervisor, State, read_log_tail};
 use super::{
     ClusterFile, ClusterNode, ClusterRegion, DevError, DevEvent, DevOptions, Launcher, Plan, security,
 };
@@ -62,7 +62,8 @@ impl LocalCluster {
         let options = DevOptions { data: dir.clone(), ..options };
         let PreparedCluster { plan, configs, new_ca } = Plan::load_or_create(&options)?.prepare(&dir)?;
 
-        let warnings = plan.two_node_regions().map(|region| DevEvent::NoFaultTolerance { region: region.clone() });
+        let warnings =
+            plan.two_node_regions().map(|region| DevEvent::NoFaultTolerance { region: region.clone() });
         let new_ca = new_ca.map(|certificate| DevEvent::CaRecreated { certificate });
         for event in warnings.chain(new_ca) {
             // The receiver may have been dropped.
@@ -78,7 +79,8 @@ impl LocalCluster {
         let file = build_cluster_file(&plan, &dir);
         let cluster_file = Arc::new(ClusterFileWriter::new(path, file, events.clone()));
 
-        let owner_key_node = configs.iter().find(|config| plan.secure && owner_key::is_pending(config)).cloned();
+        let owner_key_node =
+            configs.iter().find(|config| plan.secure && owner_key::is_pending(config)).cloned();
         let mut handles = Vec::with_capacity(plan.nodes.len());
         for (node, config) in plan.nodes.iter().zip(configs) {
             let is_founder = config.is_founder();
@@ -97,7 +99,12 @@ impl LocalCluster {
                 commands: inbox,
                 log: None,
             };
-            handles.push(NodeHandle { commands, state: watcher, task: tokio::spawn(supervisor.run()), is_founder });
+            handles.push(NodeHandle {
+                commands,
+                state: watcher,
+                task: tokio::spawn(supervisor.run()),
+                is_founder,
+            });
         }
         let cluster = Self { dir, plan, handles, cluster_file, _lock: lock };
         let ready = cluster.wait_all_ready(&options).await;

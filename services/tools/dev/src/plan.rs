@@ -148,7 +148,10 @@ impl Plan {
             return Err(DevError::InvalidRegions("expected at least one region".to_owned()));
         }
         if let Some((i, name)) = names.iter().enumerate().find(|(i, name)| names[..*i].contains(name)) {
-            return Err(DevError::InvalidRegions(format!("{name} is listed twice (again at position {})", i + 1)));
+            return Err(DevError::InvalidRegions(format!(
+                "{name} is listed twice (again at position {})",
+                i + 1
+            )));
         }
         let nodes = options.nodes.unwrap_or(1);
         let (nodes_per_region, regions) = (nodes as usize, names.len());
@@ -189,7 +192,11 @@ impl Plan {
             Some(base) => {
                 let first = u32::from(base) + u32::from(KAFKA_PORT_OFFSET);
                 let ports = (first..).take(nodes).map(u16::try_from).collect::<Result<_, _>>();
-                ports.map_err(|_| DevError::BasePortTooHigh { base, nodes, last: first + nodes as u32 - 1 })?
+                ports.map_err(|_| DevError::BasePortTooHigh {
+                    base,
+                    nodes,
+                    last: first + nodes as u32 - 1,
+                })?
             }
             None => {
                 // The plan's other ports are not bound yet, so the search may return them again.
@@ -229,7 +236,11 @@ impl Plan {
         }
         match (options.base_port, self.nodes.first()) {
             (Some(requested), Some(first)) if first.client_port != requested => {
-                Err(DevError::BasePortMismatch { dir: options.data.clone(), existing: first.client_port, requested })
+                Err(DevError::BasePortMismatch {
+                    dir: options.data.clone(),
+                    existing: first.client_port,
+                    requested,
+                })
             }
             _ => Ok(()),
         }
@@ -256,15 +267,18 @@ impl Plan {
     /// An edited configuration no longer matches the plan, or a formatted directory was lost.
     pub(super) fn prepare(mut self, cluster_dir: &Path) -> Result<PreparedCluster, DevError> {
         let is_removed = |node: &PlannedNode| data_dir::is_removed(&node.dir(cluster_dir));
-        let mut present =
-            Self { nodes: self.nodes.iter().filter(|node| !is_removed(node)).cloned().collect(), ..self.clone() };
+        let mut present = Self {
+            nodes: self.nodes.iter().filter(|node| !is_removed(node)).cloned().collect(),
+            ..self.clone()
+        };
         let added = present.find_added_nodes(cluster_dir);
         present.nodes.extend(added.iter().map(|(node, _)| node.clone()));
         present.check_ports()?;
         // Save first, so that the ports and UUID stay the same even if this run is interrupted.
         self.save(cluster_dir)?;
         let planned = self.nodes.iter().filter(|node| !is_removed(node));
-        let mut configs = planned.map(|node| self.configure(node, cluster_dir)).collect::<Result<Vec<_>, _>>()?;
+        let mut configs =
+            planned.map(|node| self.configure(node, cluster_dir)).collect::<Result<Vec<_>, _>>()?;
         if !self.formatted {
             for config in &configs {
                 if !data_dir::is_formatted(config)? {
@@ -337,7 +351,8 @@ impl Plan {
         // it was added manually.
         let kafka =
             [config.listen.kafka.or(expected.listen.kafka), expected.listen.kafka.or(config.listen.kafka)];
-        let [configured_kafka, planned_kafka] = kafka.map(|address| address.map_or_else(String::new, |address| address.to_string()));
+        let [configured_kafka, planned_kafka] =
+            kafka.map(|address| address.map_or_else(String::new, |address| address.to_string()));
         let fixed_settings = [
             ("node.id", config.node.id.to_string(), expected.node.id.to_string()),
             ("cluster.uuid", config.cluster.uuid.to_string(), expected.cluster.uuid.to_string()),
@@ -346,7 +361,9 @@ impl Plan {
             ("listen.admin", config.listen.admin.to_string(), expected.listen.admin.to_string()),
             ("listen.kafka", configured_kafka, planned_kafka),
         ];
-        if let Some((key, found, expected)) = fixed_settings.into_iter().find(|(_, found, expected)| found != expected) {
+        if let Some((key, found, expected)) =
+            fixed_settings.into_iter().find(|(_, found, expected)| found != expected)
+        {
             return Err(DevError::ConfigMismatch { file, key, found, expected });
         }
         let original = config.clone();

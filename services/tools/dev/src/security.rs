@@ -43,7 +43,8 @@ pub(super) fn provision(
         true => None,
         false => Some(AuthorityDir::create(&ca_dir, "dev.meridian.internal", CERTIFICATE_LIFETIME)?),
     };
-    let had_ca = !is_new_cluster && nodes.iter().any(|node| node.resolve_path(Path::new(CERTIFICATE_DIR)).exists());
+    let had_ca =
+        !is_new_cluster && nodes.iter().any(|node| node.resolve_path(Path::new(CERTIFICATE_DIR)).exists());
     let replaced = authority.as_ref().filter(|_| had_ca).map(AuthorityDir::certificate_path);
     let missing: Vec<&NodeConfig> =
         nodes.iter().filter(|node| authority.is_some() || !has_certificates(node)).collect();
@@ -51,7 +52,12 @@ pub(super) fn provision(
         let authority = authority.map_or_else(|| AuthorityDir::open(&ca_dir), Ok)?;
         for node in missing {
             let hosts = ["localhost", "127.0.0.1", "::1"].map(str::to_owned).to_vec();
-            authority.issue_node(node_name(node), hosts, CERTIFICATE_LIFETIME, &node.resolve_path(Path::new(CERTIFICATE_DIR)))?;
+            authority.issue_node(
+                node_name(node),
+                hosts,
+                CERTIFICATE_LIFETIME,
+                &node.resolve_path(Path::new(CERTIFICATE_DIR)),
+            )?;
         }
     }
     let key = cluster_dir.join(OWNER_KEY_FILE);
@@ -73,7 +79,8 @@ fn has_certificates(node: &NodeConfig) -> bool {
     let tls = &node.tls;
     let resolve = |file: &Option<PathBuf>| file.as_deref().map(|file| node.resolve_path(file));
     let is_valid = |audience, certificate, key, ca| {
-        let files = TlsFiles { certificate: resolve(certificate), key: resolve(key), ca: resolve(ca), crl: None };
+        let files =
+            TlsFiles { certificate: resolve(certificate), key: resolve(key), ca: resolve(ca), crl: None };
         ServerTls::check(audience, files).is_ok()
     };
     is_valid(Audience::Clients, &tls.client_cert, &tls.client_key, &tls.client_ca)

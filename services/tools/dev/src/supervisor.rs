@@ -263,7 +263,8 @@ impl NodeSupervisor {
 
     fn spawn(&mut self, exe: &Path) -> Result<Child, DevError> {
         let path = self.node.log_file(&self.cluster_dir);
-        let open = || OpenOptions::new().create(true).append(true).read(true).open(&path).map_err(io_error(&path));
+        let open =
+            || OpenOptions::new().create(true).append(true).read(true).open(&path).map_err(io_error(&path));
         let (log, file) = (open()?, open()?);
         let stderr_log = log.try_clone().map_err(io_error(&path))?;
         let start_offset = file.metadata().map_err(io_error(&path))?.len();

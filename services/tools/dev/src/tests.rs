@@ -152,7 +152,8 @@ async fn second_run_resumes_same_cluster() {
 async fn kafka_listeners_stay_enabled() {
     let dir = tempfile::tempdir().unwrap();
     let run_once = async |kafka| {
-        let dev_options = DevOptions { kafka, regions: regions(&["us"]), nodes: Some(2), ..options(dir.path()) };
+        let dev_options =
+            DevOptions { kafka, regions: regions(&["us"]), nodes: Some(2), ..options(dir.path()) };
         let (local_cluster, _events) = start(dev_options, in_process_launcher()).await.unwrap();
         let plan = local_cluster.plan().clone();
         let nodes = local_cluster.cluster_file().regions.remove(0).nodes;
@@ -192,7 +193,8 @@ async fn secure_cluster_stays_secure_after_move() {
         assert!(!warned, "nobody relied on another CA");
         cluster
     };
-    let config = |cluster_dir: &Path, node: &str| NodeConfig::load(&cluster_dir.join(node).join("node.toml")).unwrap();
+    let config =
+        |cluster_dir: &Path, node: &str| NodeConfig::load(&cluster_dir.join(node).join("node.toml")).unwrap();
     let read = |cluster_dir: &Path, file: &str| std::fs::read(cluster_dir.join(file)).unwrap();
 
     let plain = run_once(&first, false).await;
@@ -224,11 +226,15 @@ async fn secure_cluster_stays_secure_after_move() {
     assert_ne!((read(&second, "pki/ca.crt"), read(&second, "eu-1/tls/peer.crt")), (ca, before));
 
     // Simulate a manually created CA.
-    let other =
-        AuthorityDir::create(&second.join("pki"), "example.com", Duration::from_secs(3600)).unwrap();
+    let other = AuthorityDir::create(&second.join("pki"), "example.com", Duration::from_secs(3600)).unwrap();
     let before = read(&second, "eu-1/tls/peer.crt");
     run_once(&second, false).await;
-    assert_ne!(read(&second, "eu-1/tls/peer.crt"), before, "nodes trust {}", other.certificate_path().display());
+    assert_ne!(
+        read(&second, "eu-1/tls/peer.crt"),
+        before,
+        "nodes trust {}",
+        other.certificate_path().display()
+    );
     for part in ["dev.json", "us-1", "eu-1"] {
         let part = second.join(part);
         if part.is_dir() {
@@ -247,7 +253,9 @@ async fn rejects_single_node_data_directory() {
     for name in ["node.toml", "node.lock", "volume"] {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join(name)).unwrap();
-        let Err(error) = start(options(dir.path()), in_process_launcher()).await else { panic!("a node's data directory must be rejected") };
+        let Err(error) = start(options(dir.path()), in_process_launcher()).await else {
+            panic!("a node's data directory must be rejected")
+        };
         assert!(matches!(error, DevError::NodeDataDir { .. }), "{error}");
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "nothing is made there");
     }
@@ -280,7 +288,8 @@ async fn resumes_after_node_replacement() {
     let names: Vec<&str> = local_cluster.plan().nodes.iter().map(|node| node.name.as_str()).collect();
     assert_eq!(names, ["us-2", "us-3", "spare"]);
     local_cluster.wait_ready("spare", Duration::from_secs(20)).await.unwrap();
-    let node_ids: Vec<u32> = local_cluster.cluster_file().regions[0].nodes.iter().map(|node| node.id.0).collect();
+    let node_ids: Vec<u32> =
+        local_cluster.cluster_file().regions[0].nodes.iter().map(|node| node.id.0).collect();
     assert_eq!(node_ids, [2, 3, 9]);
 
     // A node is removed while it runs, and the cluster continues without it.
@@ -294,7 +303,8 @@ async fn resumes_after_node_replacement() {
 #[tokio::test]
 async fn rejects_invalid_options_with_specific_errors() {
     let dir = tempfile::tempdir().unwrap();
-    let start_error = async |options: DevOptions| start(options, in_process_launcher()).await.unwrap_err().to_string();
+    let start_error =
+        async |options: DevOptions| start(options, in_process_launcher()).await.unwrap_err().to_string();
     let defaults = || options(dir.path());
     for nodes in [0, 22, u32::MAX] {
         let message = start_error(DevOptions { nodes: Some(nodes), ..defaults() }).await;
@@ -320,7 +330,10 @@ async fn rejects_invalid_options_with_specific_errors() {
 
     let busy = std::net::TcpListener::bind(("127.0.0.1", existing_port)).unwrap();
     let message = start_error(defaults()).await;
-    assert!(message.contains(&format!("port {existing_port} (client listener of us-1) is in use")), "{message}");
+    assert!(
+        message.contains(&format!("port {existing_port} (client listener of us-1) is in use")),
+        "{message}"
+    );
     drop(busy);
 
     std::fs::remove_dir_all(dir.path().join("eu-1")).unwrap();
@@ -335,7 +348,8 @@ async fn rejects_invalid_options_with_specific_errors() {
 async fn starts_requested_nodes_per_region() {
     let dir = tempfile::tempdir().unwrap();
     let dev_options = || DevOptions { regions: regions(&["us", "eu"]), ..options(dir.path()) };
-    let (local_cluster, mut events) = start(DevOptions { nodes: Some(3), ..dev_options() }, in_process_launcher()).await.unwrap();
+    let (local_cluster, mut events) =
+        start(DevOptions { nodes: Some(3), ..dev_options() }, in_process_launcher()).await.unwrap();
     while let Ok(event) = events.try_recv() {
         assert!(!matches!(event, DevEvent::NoFaultTolerance { .. }), "{event}");
     }
@@ -385,7 +399,10 @@ async fn starts_requested_nodes_per_region() {
     local_cluster.wait_ready("us-2", Duration::from_secs(20)).await.unwrap();
     local_cluster.stop().await;
 
-    let other = start(DevOptions { nodes: Some(1), ..dev_options() }, in_process_launcher()).await.unwrap_err().to_string();
+    let other = start(DevOptions { nodes: Some(1), ..dev_options() }, in_process_launcher())
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(other.contains("with 3 in region us, not 1"), "{other}");
     let (local_cluster, _events) = start(dev_options(), in_process_launcher()).await.unwrap();
     assert_eq!(local_cluster.plan(), &plan, "it goes on with what is there");
@@ -401,7 +418,8 @@ async fn warns_about_two_nodes_but_not_one() {
         ..options(&dir.path().join(name))
     };
     let (local_cluster, mut events) = start(with_nodes(2, "two"), in_process_launcher()).await.unwrap();
-    let warning = wait_for_event(&mut events, |e| matches!(e, DevEvent::NoFaultTolerance { .. })).await.to_string();
+    let warning =
+        wait_for_event(&mut events, |e| matches!(e, DevEvent::NoFaultTolerance { .. })).await.to_string();
     assert!(warning.starts_with("us: warning: a region with two nodes cannot tolerate"), "{warning}");
     local_cluster.stop().await;
 
@@ -508,8 +526,13 @@ async fn kills_and_restarts_node_by_name() {
     let cluster_dir = dir.path().join("world");
     let dev_options = DevOptions { regions: regions(&["us"]), nodes: Some(3), ..options(&cluster_dir) };
     let (local_cluster, mut events) = start(dev_options, process_launcher(dir.path())).await.unwrap();
-    let pids =
-        || ClusterFile::read(local_cluster.cluster_file_path()).unwrap().regions[0].nodes.iter().map(|n| n.pid).collect();
+    let pids = || {
+        ClusterFile::read(local_cluster.cluster_file_path()).unwrap().regions[0]
+            .nodes
+            .iter()
+            .map(|n| n.pid)
+            .collect()
+    };
     let before: Vec<u32> = pids();
     local_cluster.kill("us-2").await.unwrap();
     let died = wait_for_event(&mut events, |e| matches!(e, DevEvent::Died { .. })).await;

@@ -14,8 +14,8 @@ use serde::Serialize;
 
 use super::names::DiskNames;
 use crate::inspect::{
-    Damage, DamageKind, DataDirInspector, SealedFilesReport, IdentityError, OpenPlan, DataDirContents, StoreError, StoredVolume,
-    VolumeError,
+    Damage, DamageKind, DataDirContents, DataDirInspector, IdentityError, OpenPlan, SealedFilesReport,
+    StoreError, StoredVolume, VolumeError,
 };
 
 const STARTUP_MANUAL: &str = "docs/operate/failures.md#a-node-does-not-start";
@@ -69,7 +69,12 @@ pub struct Report {
 }
 
 /// Diagnoses the disk of a stopped node.
-pub fn diagnose(data_dir: &DataDirInspector, parts: &DataDirContents, config: Option<&NodeConfig>, names: &DiskNames) -> Report {
+pub fn diagnose(
+    data_dir: &DataDirInspector,
+    parts: &DataDirContents,
+    config: Option<&NodeConfig>,
+    names: &DiskNames,
+) -> Report {
     let mut findings = Findings::default();
     findings.check_data_dir(data_dir, config);
     for part in &parts.lost {
@@ -169,7 +174,8 @@ impl Findings {
 
     fn check_raft_group(&mut self, error: Option<&StoreError>) {
         if let Some(error) = error {
-            let manual = if matches!(error, StoreError::Damaged { .. }) { LOST_DISK_MANUAL } else { STARTUP_MANUAL };
+            let manual =
+                if matches!(error, StoreError::Damaged { .. }) { LOST_DISK_MANUAL } else { STARTUP_MANUAL };
             self.add_with_advice(Verdict::Refused, error.to_string(), "", manual);
         }
     }
@@ -205,7 +211,9 @@ impl Findings {
     fn add_volume_error(&mut self, error: &VolumeError) {
         let manual = match error {
             VolumeError::FilesMissing
-            | VolumeError::Identity(IdentityError::Damaged(_) | IdentityError::Missing(_)) => LOST_DISK_MANUAL,
+            | VolumeError::Identity(IdentityError::Damaged(_) | IdentityError::Missing(_)) => {
+                LOST_DISK_MANUAL
+            }
             _ => STARTUP_MANUAL,
         };
         self.add_with_advice(Verdict::Refused, error.to_string(), "", manual);
@@ -389,7 +397,10 @@ mod tests {
     #[test]
     fn lists_missing_files() {
         let mut findings = Findings::default();
-        findings.check_finished_writes(&SealedFilesReport { missing: vec![2..=2, 4..=6], ..SealedFilesReport::default() });
+        findings.check_finished_writes(&SealedFilesReport {
+            missing: vec![2..=2, 4..=6],
+            ..SealedFilesReport::default()
+        });
         let first = &findings.0[0];
         assert_eq!(
             (first.verdict, &*first.found),
@@ -401,7 +412,12 @@ mod tests {
     fn prints_shared_advice_once() {
         let mut findings = Findings::default();
         for number in 0..MAX_PRINTED_PER_GROUP + 2 {
-            findings.add_with_advice(Verdict::Problem, format!("damaged: {number}"), "Replace it", DAMAGE_MANUAL);
+            findings.add_with_advice(
+                Verdict::Problem,
+                format!("damaged: {number}"),
+                "Replace it",
+                DAMAGE_MANUAL,
+            );
         }
         let findings = findings.0;
         let report =

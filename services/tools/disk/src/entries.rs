@@ -5,7 +5,7 @@ use clap::Args;
 use meridian_terminal::colour::Tone;
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::output::Page;
-use meridian_terminal::{human, timestamp, output};
+use meridian_terminal::{human, output, timestamp};
 use meridian_types::{ShardId, listed};
 use serde_json::{Value, json};
 
@@ -51,8 +51,10 @@ pub fn print(folder: &DataDirInspector, filter: &EntryFilter, names: &DiskNames,
     let mut found = false;
     for file in file_numbers.into_iter().filter(|file| filter.file.is_none_or(|filter| filter == *file)) {
         let scanned = scan_file(folder.volume(), &folder.identity.secret, file).map_err(read_error)?;
-        for round in
-            scanned.rounds.iter().filter(|round| filter.round.is_none_or(|number| number == round.header.number))
+        for round in scanned
+            .rounds
+            .iter()
+            .filter(|round| filter.round.is_none_or(|number| number == round.header.number))
         {
             let entries = shard_entries(round, shard);
             if shard.is_some() && entries.is_empty() {

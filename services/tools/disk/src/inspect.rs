@@ -25,7 +25,7 @@ pub use meridian_node::data_dir::LostPart;
 pub use meridian_shard::OpenPlan;
 pub use meridian_storage::index::IndexError;
 pub use meridian_storage::inspect::{
-    FileContents, SealedFilesReport, LaneContents, StoredIndex, StoredVolume, list_files, scan_file,
+    FileContents, LaneContents, SealedFilesReport, StoredIndex, StoredVolume, list_files, scan_file,
 };
 pub use meridian_storage::record::Record;
 pub use meridian_storage::{
@@ -42,7 +42,7 @@ pub enum InspectError {
     #[error("directory {} does not exist", .0.display())]
     NotFound(PathBuf),
     /// The directory contains several nodes' directories.
-    #[error("{} contains several nodes; pass the directory of one of them: {}", folder.display(), nodes.join(", "))]
+    #[error("{} contains several nodes; pass the directory of one of them: {}", dir.display(), nodes.join(", "))]
     SeveralNodes {
         dir: PathBuf,
         /// Paths of the nodes' directories.
@@ -59,24 +59,15 @@ pub enum InspectError {
     )]
     Empty(PathBuf),
     /// The volume is missing, and the other parts cannot be read without it.
-    #[error("{}: {part}", folder.display())]
-    Lost {
-        dir: PathBuf,
-        part: LostPart,
-    },
+    #[error("{}: {part}", dir.display())]
+    Lost { dir: PathBuf, part: LostPart },
     #[error("permission denied for {}: run the command as the node's user, or as root", .0.display())]
     PermissionDenied(PathBuf),
     /// The disk identity is unreadable, and nothing else can be read without it.
-    #[error("{}: {source}", folder.display())]
-    Identity {
-        dir: PathBuf,
-        source: IdentityError,
-    },
+    #[error("{}: {source}", dir.display())]
+    Identity { dir: PathBuf, source: IdentityError },
     #[error("{}: {source}", path.display())]
-    Io {
-        path: PathBuf,
-        source: io::Error,
-    },
+    Io { path: PathBuf, source: io::Error },
 }
 
 /// Disk usage of a data directory, in bytes.
@@ -174,7 +165,10 @@ impl DataDirInspector {
         let index = self.read_with_retry(|| StoredIndex::read(&self.layout.index), Result::is_ok);
         let catalog = self.catalog();
         let lost = self.lost_raft_groups(&catalog)?;
-        let home = catalog.as_ref().ok().and_then(|catalog| local_origin(&catalog.as_ref()?.machine, &self.identity));
+        let home = catalog
+            .as_ref()
+            .ok()
+            .and_then(|catalog| local_origin(&catalog.as_ref()?.machine, &self.identity));
         let incarnation = home.map_or(Incarnation(1), |(origin, _)| origin.incarnation);
         let placement = self.read_raft_group(&self.layout.placement_dir(incarnation));
         // Without a usable index, read the whole volume, as startup does after a damaged index is removed.
@@ -199,7 +193,10 @@ impl DataDirInspector {
         // An empty catalog that an earlier start created in place of a lost one also counts as lost.
         let is_blank =
             catalog.as_ref().is_ok_and(|found| found.as_ref().is_none_or(|group| group.applied == 0));
-        if is_blank && !lost.contains(&LostPart::Catalog) && data_dir::has_joined(&*self.volume).map_err(io)? {
+        if is_blank
+            && !lost.contains(&LostPart::Catalog)
+            && data_dir::has_joined(&*self.volume).map_err(io)?
+        {
             lost.push(LostPart::Catalog);
         }
         Ok(lost)

@@ -3,9 +3,9 @@
 //!
 //! The commands never modify the directory and do not need a running node.
 
+mod diagnosis;
 mod entries;
 pub mod inspect;
-mod diagnosis;
 mod names;
 mod overview;
 
@@ -19,7 +19,9 @@ use meridian_terminal::output;
 use meridian_terminal::read_progress::ReadProgress;
 
 use self::entries::EntryFilter;
-use self::inspect::{DataDirInspector, SealedFilesReport, IdentityError, InspectError, DataDirContents, VolumeError};
+use self::inspect::{
+    DataDirContents, DataDirInspector, IdentityError, InspectError, SealedFilesReport, VolumeError,
+};
 use self::names::DiskNames;
 
 /// Disk commands.
@@ -153,7 +155,9 @@ fn read_parts(data_dir: &mut DataDirInspector) -> Result<DataDirContents, Failur
 }
 
 fn read_finished(data_dir: &DataDirInspector) -> Result<SealedFilesReport, VolumeError> {
-    with_progress(data_dir.usage.volume, |on_progress| SealedFilesReport::read(data_dir.volume(), on_progress))
+    with_progress(data_dir.usage.volume, |on_progress| {
+        SealedFilesReport::read(data_dir.volume(), on_progress)
+    })
 }
 
 /// Runs `read` while showing its progress towards `total_bytes`.

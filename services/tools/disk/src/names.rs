@@ -26,7 +26,9 @@ impl DiskNames {
     ) -> Self {
         let configured = config.iter().flat_map(|config| &config.cluster.regions);
         let mut names = Self {
-            regions: configured.map(|region| (region.id, (region.name.to_string(), Incarnation(1)))).collect(),
+            regions: configured
+                .map(|region| (region.id, (region.name.to_string(), Incarnation(1))))
+                .collect(),
             streams: BTreeMap::new(),
         };
         if let Ok(Some(group)) = catalog {
@@ -39,7 +41,10 @@ impl DiskNames {
     /// Formats an origin as `us`, or as `us@1` if the region has been restored since.
     pub fn origin(&self, origin: Origin) -> String {
         let region = self.regions.get(&origin.region);
-        region.map_or_else(|| origin.to_string(), |(name, current)| writer_name(name, origin.incarnation, *current))
+        region.map_or_else(
+            || origin.to_string(),
+            |(name, current)| writer_name(name, origin.incarnation, *current),
+        )
     }
 
     /// Formats a shard as `us/3`.

@@ -10,7 +10,9 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::names::DiskNames;
-use crate::inspect::{DataDirInspector, FileContents, LaneContents, DataDirContents, StoreError, StoredGroup, StoredVolume};
+use crate::inspect::{
+    DataDirContents, DataDirInspector, FileContents, LaneContents, StoreError, StoredGroup, StoredVolume,
+};
 
 /// Summary of one volume file.
 #[derive(Debug, Serialize)]
@@ -70,7 +72,16 @@ fn file_rows(volume: &StoredVolume) -> Vec<FileRow> {
     let row = |file: &FileContents| {
         let FileContents { number, generation, bytes, used_bytes, rounds, frames, records, .. } = *file;
         let (first_round, last_round) = rounds.unzip();
-        FileRow { file: number, generation, first_round, last_round, frames, records, used: used_bytes, bytes }
+        FileRow {
+            file: number,
+            generation,
+            first_round,
+            last_round,
+            frames,
+            records,
+            used: used_bytes,
+            bytes,
+        }
     };
     volume.contents.files.iter().map(row).collect()
 }
@@ -139,7 +150,12 @@ pub fn json(data_dir: &DataDirInspector, parts: &DataDirContents, names: &DiskNa
         value.unwrap_or_else(|reason| json!({ "error": reason }))
     }
     fn group_json<M>(stored: &Result<Option<StoredGroup<M>>, StoreError>) -> Value {
-        or_error(stored.as_ref().map(|stored| json!(stored.as_ref().map(to_group_row))).map_err(ToString::to_string))
+        or_error(
+            stored
+                .as_ref()
+                .map(|stored| json!(stored.as_ref().map(to_group_row)))
+                .map_err(ToString::to_string),
+        )
     }
     let (identity, space) = (&data_dir.identity, &data_dir.usage);
     let volume = parts.volume.as_ref().map(|volume| {

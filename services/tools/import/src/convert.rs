@@ -75,7 +75,12 @@ impl From<BatchError> for ConvertError {
 
 /// Converts the committed events from offset `from` up to the first error. `event_bytes` is the stream's event size
 /// limit.
-pub(crate) fn convert(fetched: FetchedRecords, from: KafkaOffset, event_bytes: usize, skips_large: bool) -> Conversion {
+pub(crate) fn convert(
+    fetched: FetchedRecords,
+    from: KafkaOffset,
+    event_bytes: usize,
+    skips_large: bool,
+) -> Conversion {
     let (conversion, limits) =
         (Conversion { next: from, ..Conversion::default() }, Limits { event_bytes, ..Limits::DEFAULT });
     let mut converter = Converter { conversion, open: None, limits, skips_large };
@@ -96,7 +101,10 @@ struct Converter {
 }
 
 impl Converter {
-    fn convert_all(&mut self, FetchedRecords { mut records, mut aborted }: FetchedRecords) -> Result<(), ConvertError> {
+    fn convert_all(
+        &mut self,
+        FetchedRecords { mut records, mut aborted }: FetchedRecords,
+    ) -> Result<(), ConvertError> {
         aborted.sort_by_key(|(_, first)| std::cmp::Reverse(*first));
         let mut aborted_producers = HashSet::new();
         while let Some(length) = first_batch_len(&records) {
@@ -114,11 +122,14 @@ impl Converter {
             if view.is_control() {
                 aborted_producers.remove(&view.producer_id());
             } else if !is_aborted && end > self.conversion.next && view.records_count() > 0 {
-                let can_merge = self.open.is_some() || first_batch_len(&records).is_some_and(|next| next < SMALL_BATCH_BYTES);
+                let can_merge = self.open.is_some()
+                    || first_batch_len(&records).is_some_and(|next| next < SMALL_BATCH_BYTES);
                 let can_reuse = first >= self.conversion.next && !(length < SMALL_BATCH_BYTES && can_merge);
                 if !(can_reuse && self.try_reuse(&batch, first)?) {
                     let codec = view.codec().unwrap_or_default();
-                    decode_foreign(&batch, &DECODE_LIMITS)?.iter().try_for_each(|record| self.push(record, codec))?;
+                    decode_foreign(&batch, &DECODE_LIMITS)?
+                        .iter()
+                        .try_for_each(|record| self.push(record, codec))?;
                 }
             }
             self.conversion.next = self.conversion.next.max(end);
@@ -132,7 +143,11 @@ impl Converter {
             return Ok(false);
         };
         self.close()?;
-        self.conversion.batches.push(ConvertedBatch { batch, events: info.events, steps: vec![OffsetRun(0, first)] });
+        self.conversion.batches.push(ConvertedBatch {
+            batch,
+            events: info.events,
+            steps: vec![OffsetRun(0, first)],
+        });
         Ok(true)
     }
 

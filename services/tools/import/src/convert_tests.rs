@@ -30,7 +30,12 @@ fn batch(offsets: &[i64], compression: Compression, change: impl Fn(&mut records
         record
     };
     let (encoded_records, mut bytes): (Vec<_>, _) = (offsets.iter().map(record).collect(), BytesMut::new());
-    RecordBatchEncoder::encode(&mut bytes, &encoded_records, &RecordEncodeOptions { version: 2, compression }).unwrap();
+    RecordBatchEncoder::encode(
+        &mut bytes,
+        &encoded_records,
+        &RecordEncodeOptions { version: 2, compression },
+    )
+    .unwrap();
     bytes.to_vec()
 }
 
@@ -54,8 +59,10 @@ fn convert_batches(batches: &[Vec<u8>], from: u64) -> Conversion {
 }
 
 fn events(conversion: &Conversion) -> Vec<Event> {
-    let records =
-        conversion.batches.iter().flat_map(|converted| decode(converted.batch.clone(), &Limits::STORED).unwrap());
+    let records = conversion
+        .batches
+        .iter()
+        .flat_map(|converted| decode(converted.batch.clone(), &Limits::STORED).unwrap());
     records.map(|record| record.event).collect()
 }
 
@@ -100,7 +107,12 @@ fn copies_only_committed_events() {
     ];
     // Producer 1's aborted transaction started before the fetch offset.
     let aborted = vec![(ProducerId(2), KafkaOffset(18)), (ProducerId(1), KafkaOffset(4))];
-    let copied = convert(FetchedRecords { records: log.concat().into(), aborted }, KafkaOffset(10), EVENT_BYTES, false);
+    let copied = convert(
+        FetchedRecords { records: log.concat().into(), aborted },
+        KafkaOffset(10),
+        EVENT_BYTES,
+        false,
+    );
     assert_eq!((offsets(&copied), copied.next), (vec![12, 13, 15], KafkaOffset(20)));
     assert_eq!(copied.batches.len(), 1, "tiny batches are joined");
 }

@@ -8,8 +8,8 @@ use kafka_protocol::messages::BrokerId;
 use tokio::sync::watch;
 
 use crate::kafka::FetchResult;
-use crate::partition::{PartitionCopier, ImportContext};
-use crate::{MAX_CONCURRENT_CALLS, ImportError};
+use crate::partition::{ImportContext, PartitionCopier};
+use crate::{ImportError, MAX_CONCURRENT_CALLS};
 
 /// The delay after a failed fetch, or when the broker leads no partition.
 const IDLE_BACKOFF: Duration = Duration::from_millis(200);
@@ -40,20 +40,34 @@ pub(crate) async fn copy_from_broker(
 }
 
 /// Fetches once and stores the results. Returns `false` if the caller should back off.
-async fn fetch_and_store(shared: &ImportContext, broker: BrokerId, partitions: &PartitionCopiers) -> Result<bool, ImportError> {
+async fn fetch_and_store(
+    shared: &ImportContext,
+    broker: BrokerId,
+    partitions: &PartitionCopiers,
+) -> Result<bool, ImportError> {
     if partitions.is_empty() {
         return Ok(false);
     }
-    let requests: Vec<_> = partitions.iter().map(|copier| (&copier.topic_partition, copier.topic_id, copier.state().next)).collect();
+    let requests: Vec<_> = partitions
+        .iter()
+        .map(|copier| (&copier.topic_partition, copier.topic_id, copier.state().next))
+        .collect();
     let results = match shared.kafka.fetch(broker, &requests).await {
         Err(ImportError::Unreachable(reason)) => {
             partitions.iter().map(|_| FetchResult::Failed(ImportError::Unreachable(reason.clone()))).collect()
         }
         results => results?,
     };
-    let has_more = results.iter().any(|result| matches!(result, FetchResult::Records(fetched) if !fetched.records.is_empty()));
-    let stores: Vec<_> =
-        partitions.iter().zip(&requests).zip(results).map(|((copier, request), result)| copier.on_fetch(request.2, result)).collect();
-    let successes: Vec<bool> = stream::iter(stores).buffer_unordered(MAX_CONCURRENT_CALLS).try_collect().await?;
+    let has_more = results
+        .iter()
+        .any(|result| matches!(result, FetchResult::Records(fetched) if !fetched.records.is_empty()));
+    let stores: Vec<_> = partitions
+        .iter()
+        .zip(&requests)
+        .zip(results)
+        .map(|((copier, request), result)| copier.on_fetch(request.2, result))
+        .collect();
+    let successes: Vec<bool> =
+        stream::iter(stores).buffer_unordered(MAX_CONCURRENT_CALLS).try_collect().await?;
     Ok(has_more || !successes.contains(&false))
 }

@@ -9,12 +9,12 @@ use meridian_batch::group_ids;
 use meridian_sdk::{GroupScope, Reason, StartFrom, v1};
 use meridian_types::{Cursor, Lane, Offset, Partition, StreamName};
 
-use crate::selection::Selection;
 use crate::error::{ImportError, none_if};
-use crate::kafka::{CommittedOffset, Group, TopicPartition};
 use crate::journal_entry::{GroupRecord, JournalRecord};
+use crate::kafka::{CommittedOffset, Group, TopicPartition};
 use crate::offset_map::KafkaOffset;
-use crate::partition::{PartitionCopier, ImportContext};
+use crate::partition::{ImportContext, PartitionCopier};
+use crate::selection::Selection;
 
 /// The minimum time between position updates of a group that has members in Kafka. Such a group cannot switch yet, and
 /// each update writes two journal entries.
@@ -91,20 +91,24 @@ impl GroupSync {
         copiers: &HashMap<&TopicPartition, (&Arc<PartitionCopier>, KafkaOffset)>,
     ) -> Result<Vec<GroupStatus>, ImportError> {
         let listed = shared.client.admin().list_groups(None).await?.into_iter();
-        let listed =
-            listed.map(|item| ((item.stream.unwrap_or_default().stream, item.group), (item.members, item.is_queue)));
+        let listed = listed.map(|item| {
+            ((item.stream.unwrap_or_default().stream, item.group), (item.members, item.is_queue))
+        });
         let local: HashMap<GroupKey, (u32, bool)> = listed.collect();
         // A group that was deleted on Meridian is imported again.
         self.last_set.retain(|key, _| local.contains_key(key));
         self.had_members.retain(|key| local.contains_key(key));
         self.moved.retain(|key| local.contains_key(key));
-        self.had_members.extend(local.iter().filter(|(_, (members, _))| *members > 0).map(|(key, _)| key.clone()));
+        self.had_members
+            .extend(local.iter().filter(|(_, (members, _))| *members > 0).map(|(key, _)| key.clone()));
 
         // Do not cache the starts of streams with other publishers. A group's position there stops advancing, so
         // retention catches up with it.
         let mixed = copiers.values().filter(|(copier, _)| copier.state().tail.mixed_from.is_some());
         let mixed: HashSet<&str> = mixed.map(|(copier, _)| copier.stream.as_str()).collect();
-        self.starts.retain(|stream, (at, _)| at.elapsed() < POSITION_SYNC_INTERVAL && !mixed.contains(stream.as_str()));
+        self.starts.retain(|stream, (at, _)| {
+            at.elapsed() < POSITION_SYNC_INTERVAL && !mixed.contains(stream.as_str())
+        });
 
         let ids: HashSet<String> = groups.iter().map(|group| group.name.clone()).collect();
         let mut rows = Vec::new();
@@ -117,7 +121,10 @@ impl GroupSync {
             for (partition_id, CommittedOffset { next, metadata }) in positions {
                 let Some((copier, end)) = copiers.get(&partition_id) else { continue };
                 is_awaiting_copy |= copier.state().next < next.min(*end);
-                by_stream.entry(&copier.stream).or_default().insert(copier.lane, (copier.translate_offset(next), metadata));
+                by_stream
+                    .entry(&copier.stream)
+                    .or_default()
+                    .insert(copier.lane, (copier.translate_offset(next), metadata));
             }
             if by_stream.is_empty() {
                 continue;
@@ -160,7 +167,11 @@ impl GroupSync {
         Ok(rows)
     }
 
-    async fn lane_starts(&mut self, shared: &ImportContext, stream: &str) -> Result<&LaneStarts, ImportError> {
+    async fn lane_starts(
+        &mut self,
+        shared: &ImportContext,
+        stream: &str,
+    ) -> Result<&LaneStarts, ImportError> {
         if !self.starts.contains_key(stream) {
             let retained = shared.client.admin().retention(stream, None).await?.lanes;
             let starts = retained
@@ -186,10 +197,9 @@ impl GroupSync {
             return Ok(false);
         }
         let is_used = self.had_members.contains(&key);
-        let is_fresh = self
-            .last_set
-            .get(&key)
-            .is_some_and(|(offsets, last)| *last == desired || (can_wait && offsets.elapsed() < POSITION_SYNC_INTERVAL));
+        let is_fresh = self.last_set.get(&key).is_some_and(|(offsets, last)| {
+            *last == desired || (can_wait && offsets.elapsed() < POSITION_SYNC_INTERVAL)
+        });
         let Some(first) = desired.keys().next().copied().filter(|_| is_used || !is_fresh) else {
             return Ok(true);
         };
@@ -206,9 +216,11 @@ impl GroupSync {
             name: group.to_owned(),
             is: GroupRecord { created_ms, at: offsets, has_moved },
         };
-        let recorded = journal.state().stream(first.stream).and_then(|recorded| recorded.groups.get(group).cloned());
+        let recorded =
+            journal.state().stream(first.stream).and_then(|recorded| recorded.groups.get(group).cloned());
         let recorded = recorded.filter(|recorded| !is_new && recorded.created_ms == created_ms);
-        let (had_moved, imported) = recorded.map(|recorded| (recorded.has_moved, recorded.at)).unwrap_or_default();
+        let (had_moved, imported) =
+            recorded.map(|recorded| (recorded.has_moved, recorded.at)).unwrap_or_default();
         let committed = local
             .committed
             .iter()
@@ -264,7 +276,11 @@ fn local_group_name(id: &str, ids: &HashSet<String>) -> Option<StreamName> {
 /// Returns whether something other than an import moved the group: unobserved members, a commit without membership, or
 /// a reset. In a partition with no `imported` position, this is detected only if the group is further ahead than in
 /// Kafka.
-fn has_moved_locally(local: &[(Lane, Offset)], imported: &[(Partition, Offset)], desired: &Positions) -> bool {
+fn has_moved_locally(
+    local: &[(Lane, Offset)],
+    imported: &[(Partition, Offset)],
+    desired: &Positions,
+) -> bool {
     local.iter().any(|(lane, next)| {
         if imported.iter().any(|(partition, _)| *partition == lane.partition) {
             !imported.contains(&(lane.partition, *next))

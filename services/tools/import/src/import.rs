@@ -15,13 +15,13 @@ use tokio::task::JoinSet;
 use crate::copier::{PartitionCopiers, copy_from_broker};
 use crate::error::none_if;
 use crate::groups::{GroupStatus, GroupSync};
-use crate::kafka::{OffsetSpec, TopicPartition, Topic};
 use crate::journal_entry::{JournalRecord, SourceTopic};
+use crate::kafka::{OffsetSpec, Topic, TopicPartition};
 use crate::offset_map::KafkaOffset;
-use crate::partition::{PartitionCopier, ImportContext};
+use crate::partition::{ImportContext, PartitionCopier};
 use crate::plan::{ImportPlan, Planner, StreamState, TopicPlan, topic_partitions};
-use crate::readiness::{PhaseInputs, Phase};
-use crate::{MAX_CONCURRENT_CALLS, ImportError};
+use crate::readiness::{Phase, PhaseInputs};
+use crate::{ImportError, MAX_CONCURRENT_CALLS};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A partition's copied count is recorded after it has been idle for this long, which is before retention can empty it.
@@ -67,7 +67,10 @@ struct ImportedTopic {
 impl ImportedTopic {
     /// Counts the offsets before `ends` that are not copied.
     fn uncopied_offsets(&self, ends: &EndOffsets) -> u64 {
-        self.partitions.iter().filter_map(|copier| Some(copier.state().next.distance_to(*ends.get(&copier.topic_partition)?))).sum()
+        self.partitions
+            .iter()
+            .filter_map(|copier| Some(copier.state().next.distance_to(*ends.get(&copier.topic_partition)?)))
+            .sum()
     }
 }
 
@@ -154,7 +157,8 @@ impl Import {
         let (since, reason) = match result {
             Ok(progress) => {
                 self.last_poll_at = Instant::now();
-                let errors = self.partitions.borrow().iter().filter_map(|copier| copier.state().read_error).min();
+                let errors =
+                    self.partitions.borrow().iter().filter_map(|copier| copier.state().read_error).min();
                 // Ignore brief errors, such as those from a leader change.
                 match errors.filter(|(since, _)| since.elapsed() > 2 * POLL_INTERVAL) {
                     Some(failure) => failure,
@@ -202,7 +206,8 @@ impl Import {
             self.update_leaders(&kafka_topics)?;
         }
         let partitions = self.partitions.borrow().clone();
-        let leaders: Vec<_> = partitions.iter().map(|copier| (copier.topic_partition.clone(), copier.state().leader)).collect();
+        let leaders: Vec<_> =
+            partitions.iter().map(|copier| (copier.topic_partition.clone(), copier.state().leader)).collect();
         checkpoint_partitions(&shared, &partitions).await?;
         let now = Instant::now();
         // Read the ends before the stable offsets, or events that arrive in between would appear uncommitted.
@@ -214,11 +219,17 @@ impl Import {
         }
         // Update the target before syncing groups, so that their positions cover everything that was reached.
         let has_reached = |target: &EndOffsets| {
-            partitions.iter().all(|copier| target.get(&copier.topic_partition).is_some_and(|end| *end <= copier.state().next))
+            partitions.iter().all(|copier| {
+                target.get(&copier.topic_partition).is_some_and(|end| *end <= copier.state().next)
+            })
         };
-        let covers_all = |target: &EndOffsets| partitions.iter().all(|copier| target.contains_key(&copier.topic_partition));
+        let covers_all = |target: &EndOffsets| {
+            partitions.iter().all(|copier| target.contains_key(&copier.topic_partition))
+        };
         match &self.target {
-            _ if has_reached(&stable) => (self.reached_at, self.target) = (Some(now), Some((now, stable.clone()))),
+            _ if has_reached(&stable) => {
+                (self.reached_at, self.target) = (Some(now), Some((now, stable.clone())))
+            }
             Some((observed_at, target)) if has_reached(target) => {
                 (self.reached_at, self.target) = (Some(*observed_at), Some((now, stable.clone())))
             }
@@ -233,21 +244,38 @@ impl Import {
             shared.kafka.groups(|name| selection.includes_group(name)).await?
         };
         shared.journal.refresh().await?;
-        partitions.iter().try_for_each(|copier| shared.journal.check_ownership((&copier.stream, copier.lane.stream)))?;
-        let by_partition = partitions.iter().map(|copier| (&copier.topic_partition, (copier, ends[&copier.topic_partition]))).collect();
+        partitions
+            .iter()
+            .try_for_each(|copier| shared.journal.check_ownership((&copier.stream, copier.lane.stream)))?;
+        let by_partition = partitions
+            .iter()
+            .map(|copier| (&copier.topic_partition, (copier, ends[&copier.topic_partition])))
+            .collect();
         let groups = self.groups.sync(&shared, selection, in_kafka, &by_partition).await?;
 
-        let topics: Vec<TopicProgress> =
-            self.imported.iter().map(|(name, imported)| topic_progress(name, imported, &stable, &ends)).collect();
+        let topics: Vec<TopicProgress> = self
+            .imported
+            .iter()
+            .map(|(name, imported)| topic_progress(name, imported, &stable, &ends))
+            .collect();
         let inputs = PhaseInputs {
             time_lag: self.reached_at.map(|reached| now - reached),
             lag: topics.iter().map(|topic| topic.lag).sum(),
             idle_for: now - self.ends.0,
             has_readers: groups.iter().any(GroupStatus::blocks_publishers),
         };
-        let incomplete = self.deleted_topics.iter().filter(|name| self.imported[*name].uncopied_offsets(&self.last_ends) > 0);
+        let incomplete = self
+            .deleted_topics
+            .iter()
+            .filter(|name| self.imported[*name].uncopied_offsets(&self.last_ends) > 0);
         let skipped_topics = self.skipped_topics.iter().chain(incomplete).cloned().collect();
-        Ok(Progress { phase: inputs.phase(), has_caught_up: self.reached_at.is_some(), topics, groups, skipped_topics })
+        Ok(Progress {
+            phase: inputs.phase(),
+            has_caught_up: self.reached_at.is_some(),
+            topics,
+            groups,
+            skipped_topics,
+        })
     }
 
     /// Points each partition at its current leader, and starts a task for each new broker.
@@ -276,7 +304,11 @@ impl Import {
         let leaders: BTreeSet<BrokerId> = all.iter().filter_map(|copier| copier.state().leader).collect();
         self.partitions.send_replace(all);
         for broker in leaders.into_iter().filter(|broker| self.brokers.insert(*broker)) {
-            self.broker_tasks.spawn(copy_from_broker(Arc::clone(shared), broker, self.partitions.subscribe()));
+            self.broker_tasks.spawn(copy_from_broker(
+                Arc::clone(shared),
+                broker,
+                self.partitions.subscribe(),
+            ));
         }
         Ok(())
     }
@@ -328,7 +360,10 @@ fn deleted_topic_message(topic: &str, missing: u64) -> String {
 }
 
 /// Fails if a destination stream was deleted or recreated, which would go unnoticed while no events are stored.
-async fn check_streams(shared: &ImportContext, imported: &BTreeMap<String, ImportedTopic>) -> Result<(), ImportError> {
+async fn check_streams(
+    shared: &ImportContext,
+    imported: &BTreeMap<String, ImportedTopic>,
+) -> Result<(), ImportError> {
     let admin = shared.client.admin();
     let listed: BTreeSet<u64> = admin.list_streams().await?.into_iter().map(|row| row.id).collect();
     for imported in imported.values() {
@@ -351,19 +386,29 @@ async fn check_streams(shared: &ImportContext, imported: &BTreeMap<String, Impor
 }
 
 /// Records the start offsets of new partitions, and the copied counts of idle ones.
-async fn checkpoint_partitions(shared: &ImportContext, partitions: &PartitionCopiers) -> Result<(), ImportError> {
+async fn checkpoint_partitions(
+    shared: &ImportContext,
+    partitions: &PartitionCopiers,
+) -> Result<(), ImportError> {
     let new: Vec<_> = partitions.iter().filter(|copier| !copier.has_start_offset()).collect();
-    let leaders: Vec<_> = new.iter().map(|copier| (copier.topic_partition.clone(), copier.state().leader)).collect();
+    let leaders: Vec<_> =
+        new.iter().map(|copier| (copier.topic_partition.clone(), copier.state().leader)).collect();
     let starts = shared.kafka.list_offsets(&leaders, OffsetSpec::Start).await?;
-    let inits: Vec<_> = new.iter().map(|copier| copier.record_start(starts[&copier.topic_partition])).collect();
+    let inits: Vec<_> =
+        new.iter().map(|copier| copier.record_start(starts[&copier.topic_partition])).collect();
     stream::iter(inits).buffer_unordered(MAX_CONCURRENT_CALLS).try_collect::<Vec<()>>().await?;
-    let checkpoints: Vec<_> = partitions.iter().map(|copier| copier.checkpoint(CHECKPOINT_IDLE_TIME)).collect();
+    let checkpoints: Vec<_> =
+        partitions.iter().map(|copier| copier.checkpoint(CHECKPOINT_IDLE_TIME)).collect();
     stream::iter(checkpoints).buffer_unordered(MAX_CONCURRENT_CALLS).try_collect::<Vec<()>>().await?;
     Ok(())
 }
 
 /// Prepares a topic's stream, and opens a copier for each partition that this run does not have yet.
-async fn open_topic(planner: &Planner, plan: &TopicPlan, existing: Option<&ImportedTopic>) -> Result<ImportedTopic, ImportError> {
+async fn open_topic(
+    planner: &Planner,
+    plan: &TopicPlan,
+    existing: Option<&ImportedTopic>,
+) -> Result<ImportedTopic, ImportError> {
     let (shared, source) = (&planner.shared, plan.source.clone());
     let id = planner.prepare(plan).await?;
     if existing.is_none() {
@@ -373,20 +418,28 @@ async fn open_topic(planner: &Planner, plan: &TopicPlan, existing: Option<&Impor
     let mut partitions = existing.map(|imported| imported.partitions.clone()).unwrap_or_default();
     let opened = topic_partitions(&plan.topic).take(plan.partitions as usize).skip(partitions.len());
     let max_event_bytes = event_bytes(&plan.settings.labels);
-    let opened =
-        opened.map(|partition| PartitionCopier::open(shared, (partition, source.id), (&plan.stream, &latest), max_event_bytes));
+    let opened = opened.map(|partition| {
+        PartitionCopier::open(shared, (partition, source.id), (&plan.stream, &latest), max_event_bytes)
+    });
     let opened: PartitionCopiers = stream::iter(opened).buffered(MAX_CONCURRENT_CALLS).try_collect().await?;
     partitions.extend(opened);
     Ok(ImportedTopic { source, partitions })
 }
 
-fn topic_progress(topic: &str, imported: &ImportedTopic, stable: &EndOffsets, ends: &EndOffsets) -> TopicProgress {
+fn topic_progress(
+    topic: &str,
+    imported: &ImportedTopic,
+    stable: &EndOffsets,
+    ends: &EndOffsets,
+) -> TopicProgress {
     let mut row = TopicProgress { topic: topic.to_owned(), ..TopicProgress::default() };
     for copier in &imported.partitions {
         let state = copier.state();
         row.stream.clone_from(&copier.stream);
         row.copied += state.tail.copied;
-        if let (Some(stable), Some(end)) = (stable.get(&copier.topic_partition), ends.get(&copier.topic_partition)) {
+        if let (Some(stable), Some(end)) =
+            (stable.get(&copier.topic_partition), ends.get(&copier.topic_partition))
+        {
             row.lag += state.next.distance_to(*end);
             row.uncommitted += state.next.max(*stable).distance_to(*end);
         }

@@ -10,7 +10,7 @@ use tokio::sync::OnceCell;
 use uuid::Uuid;
 
 use crate::error::{ImportError, none_if};
-use crate::journal_entry::{JournalState, JournalEntry, JournalRecord};
+use crate::journal_entry::{JournalEntry, JournalRecord, JournalState};
 use crate::offset_map::OffsetMap;
 
 /// The stream in which imports record their progress.
@@ -34,7 +34,7 @@ struct Reader {
 impl Journal {
     /// Reads the existing entries without changing anything.
     pub async fn open(client: &Client, timeout: Duration) -> Result<Self, ImportError> {
-        let options = ConsumerOptions {  timeout, ..ConsumerOptions::default() };
+        let options = ConsumerOptions { timeout, ..ConsumerOptions::default() };
         let reader = Reader { consumer: client.consumer(JOURNAL_STREAM, options)?, next: Offset::ZERO };
         let journal = Self {
             client: client.clone(),
@@ -60,9 +60,14 @@ impl Journal {
     ///
     /// # Errors
     /// Also fails if another run has taken over the stream.
-    pub async fn append(&self, (name, stream): (&str, StreamId), record: JournalRecord) -> Result<(), ImportError> {
+    pub async fn append(
+        &self,
+        (name, stream): (&str, StreamId),
+        record: JournalRecord,
+    ) -> Result<(), ImportError> {
         let publisher = self.publisher.get_or_try_init(|| self.create_publisher()).await?;
-        let entry = serde_json::to_vec(&JournalEntry { run: self.run, stream, says: record }).map_err(corrupt_state)?;
+        let entry = serde_json::to_vec(&JournalEntry { run: self.run, stream, says: record })
+            .map_err(corrupt_state)?;
         let event = Event { partition: Some(Partition(0)), ..Event::new(entry) };
         let ack = publisher.send(event).await?.await?;
         self.read_until(ack.lane.origin, ack.offset.plus(1)).await?;
@@ -84,7 +89,12 @@ impl Journal {
     }
 
     /// Runs `query` on a partition's offset map.
-    pub fn with_offset_map<T>(&self, stream: StreamId, partition: Partition, query: impl FnOnce(&OffsetMap) -> T) -> T {
+    pub fn with_offset_map<T>(
+        &self,
+        stream: StreamId,
+        partition: Partition,
+        query: impl FnOnce(&OffsetMap) -> T,
+    ) -> T {
         match self.state().stream(stream).and_then(|recorded| recorded.offset_maps.get(&partition)) {
             Some(map) => query(map),
             None => query(&OffsetMap::default()),
@@ -94,7 +104,9 @@ impl Journal {
     async fn create_publisher(&self) -> Result<Publisher, ImportError> {
         let admin = self.client.admin();
         if none_if(Reason::StreamNotFound, admin.get_stream(JOURNAL_STREAM).await)?.is_none() {
-            admin.create_stream(JOURNAL_STREAM, v1::StreamSettings { partitions: 1, ..Default::default() }).await?;
+            admin
+                .create_stream(JOURNAL_STREAM, v1::StreamSettings { partitions: 1, ..Default::default() })
+                .await?;
         }
         let options = PublisherOptions { progress_timeout: self.timeout, ..PublisherOptions::default() };
         Ok(self.client.publisher(JOURNAL_STREAM, options).await?)
@@ -104,11 +116,12 @@ impl Journal {
         let mut reader = self.reader.lock().await;
         while reader.next < end {
             let item = tokio::time::timeout(self.timeout, reader.consumer.next()).await;
-            match item
-                .map_err(|_| ImportError::Unreachable(format!("timed out reading stream {JOURNAL_STREAM}")))??
-            {
+            match item.map_err(|_| {
+                ImportError::Unreachable(format!("timed out reading stream {JOURNAL_STREAM}"))
+            })?? {
                 Item::Event(event) if event.lane.origin == origin && event.offset == reader.next => {
-                    let entry = serde_json::from_slice(&event.value.unwrap_or_default()).map_err(corrupt_state)?;
+                    let entry =
+                        serde_json::from_slice(&event.value.unwrap_or_default()).map_err(corrupt_state)?;
                     self.state().apply(entry);
                     reader.next = event.offset.plus(1);
                 }

@@ -99,7 +99,11 @@ impl JournalState {
 
     /// Returns the streams that a topic was imported into, including deleted ones.
     pub fn streams_of(&self, source: &SourceTopic) -> Vec<StreamId> {
-        self.0.iter().filter(|(_, state)| state.source.mismatch(source).is_none()).map(|(id, _)| *id).collect()
+        self.0
+            .iter()
+            .filter(|(_, state)| state.source.mismatch(source).is_none())
+            .map(|(id, _)| *id)
+            .collect()
     }
 
     pub fn count(&self, stream: StreamId, partition: Partition) -> CopiedCount {
@@ -110,7 +114,8 @@ impl JournalState {
         let owned = self.0.get_mut(&stream).filter(|state| state.run == run);
         match (says, owned) {
             (JournalRecord::Takes(source), _) => {
-                let previous = self.0.remove(&stream).filter(|state| state.source.mismatch(&source).is_none());
+                let previous =
+                    self.0.remove(&stream).filter(|state| state.source.mismatch(&source).is_none());
                 let (offset_maps, counts, groups) =
                     previous.map(|state| (state.offset_maps, state.counts, state.groups)).unwrap_or_default();
                 self.0.insert(stream, StreamState { run, source, offset_maps, counts, groups });
@@ -118,7 +123,9 @@ impl JournalState {
             (JournalRecord::Offsets { partition, steps }, Some(owned)) => {
                 owned.offset_maps.entry(partition).or_default().apply(&steps);
             }
-            (JournalRecord::Undo { partition }, Some(owned)) => owned.offset_maps.entry(partition).or_default().undo(),
+            (JournalRecord::Undo { partition }, Some(owned)) => {
+                owned.offset_maps.entry(partition).or_default().undo()
+            }
             (JournalRecord::Rests { partition, copied }, Some(owned)) => {
                 owned.counts.insert(partition, CopiedCount { copied, is_exact: true });
             }
@@ -168,11 +175,17 @@ mod tests {
     fn parses_entries_of_earlier_releases() {
         let nil = Uuid::nil();
         for (text, says) in [
-            (format!(r#"{{"takes":{{"cluster":"c","topic":"t","id":"{nil}"}}}}"#), JournalRecord::Takes(source(0))),
+            (
+                format!(r#"{{"takes":{{"cluster":"c","topic":"t","id":"{nil}"}}}}"#),
+                JournalRecord::Takes(source(0)),
+            ),
             (r#"{"undo":{"partition":2}}"#.to_owned(), JournalRecord::Undo { partition: Partition(2) }),
             (
                 r#"{"offsets":{"partition":2,"steps":[[3,12]]}}"#.to_owned(),
-                JournalRecord::Offsets { partition: Partition(2), steps: vec![OffsetRun(3, KafkaOffset(12))] },
+                JournalRecord::Offsets {
+                    partition: Partition(2),
+                    steps: vec![OffsetRun(3, KafkaOffset(12))],
+                },
             ),
         ] {
             let entry: JournalEntry =
@@ -190,13 +203,18 @@ mod tests {
         for (run, says) in
             [(1, claim.clone()), (1, JournalRecord::Rests { partition, copied: 10 }), (1, group), (2, claim)]
         {
-            let text = serde_json::to_string(&JournalEntry { run: Uuid::from_u128(run), stream, says }).unwrap();
+            let text =
+                serde_json::to_string(&JournalEntry { run: Uuid::from_u128(run), stream, says }).unwrap();
             journal.apply(serde_json::from_str(&text).unwrap());
         }
         assert_eq!(journal.count(stream, partition), CopiedCount { copied: 10, is_exact: true });
         assert_eq!(journal.stream(stream).unwrap().groups["g"], is);
         assert_eq!((journal.streams_of(&source(1)), journal.streams_of(&source(2))), (vec![stream], vec![]));
-        journal.apply(JournalEntry { run: Uuid::from_u128(2), stream, says: JournalRecord::Stores { partition } });
+        journal.apply(JournalEntry {
+            run: Uuid::from_u128(2),
+            stream,
+            says: JournalRecord::Stores { partition },
+        });
         assert_eq!(journal.count(stream, partition), CopiedCount { copied: 10, is_exact: false });
     }
 }

@@ -17,31 +17,31 @@
 //! Events are numbered in each partition as they are copied, and every run sends a given number with the same producer
 //! and sequence. The cluster therefore stores it only once, even if a killed run still has requests in flight.
 
-mod selection;
+mod convert;
 mod copier;
 mod error;
 mod groups;
 mod import;
 mod journal;
-mod kafka;
 mod journal_entry;
+mod kafka;
 mod offset_map;
 mod partition;
 mod plan;
 mod properties;
 mod readiness;
+mod selection;
 mod settings;
-mod convert;
 mod tail;
 
-pub use selection::{Selection, Pattern};
 pub use error::ImportError;
-pub use groups::{GroupStatus, GroupState};
+pub use groups::{GroupState, GroupStatus};
 pub use import::{Import, Progress, TopicProgress};
 pub use journal::JOURNAL_STREAM;
 pub use partition::SkipOptions;
 pub use plan::{ImportPlan, StreamState, TopicPlan};
 pub use readiness::Phase;
+pub use selection::{Pattern, Selection};
 pub use settings::KafkaSettings;
 
 /// The concurrency limit for calls that are made per partition, topic or group.

@@ -104,7 +104,9 @@ mod tests {
 
     fn runs_from(first: u64, offsets: &[u64]) -> Vec<OffsetRun> {
         let mut runs = Vec::new();
-        (first..).zip(offsets).for_each(|(number, offset)| OffsetRun(number, KafkaOffset(*offset)).append_to(&mut runs));
+        (first..)
+            .zip(offsets)
+            .for_each(|(number, offset)| OffsetRun(number, KafkaOffset(*offset)).append_to(&mut runs));
         runs
     }
 

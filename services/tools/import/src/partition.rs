@@ -14,12 +14,12 @@ use parking_lot::Mutex;
 use uuid::Uuid;
 
 use crate::ImportError;
+use crate::convert::{ConvertError, ConvertedBatch, FetchedRecords, convert};
 use crate::journal::Journal;
-use crate::kafka::{OffsetSpec, KafkaClient, TopicPartition, FetchResult};
 use crate::journal_entry::{CopiedCount, JournalRecord};
+use crate::kafka::{FetchResult, KafkaClient, OffsetSpec, TopicPartition};
 use crate::offset_map::{KafkaOffset, OffsetRun};
-use crate::convert::{FetchedRecords, ConvertError, ConvertedBatch, convert};
-use crate::tail::{self, ProducerSession, CopiedTail};
+use crate::tail::{self, CopiedTail, ProducerSession};
 
 /// Problems to skip that would otherwise stop the import.
 #[derive(Clone, Copy, Debug, Default)]
@@ -87,8 +87,11 @@ impl PartitionCopier {
         (stream, latest): (&str, &Latest),
         event_bytes: usize,
     ) -> Result<Arc<Self>, ImportError> {
-        let lane =
-            Lane { stream: latest.cursor.stream, partition: topic_partition.partition, origin: latest.confirmed };
+        let lane = Lane {
+            stream: latest.cursor.stream,
+            partition: topic_partition.partition,
+            origin: latest.confirmed,
+        };
         let (shared, stream) = (Arc::clone(shared), stream.to_owned());
         let copier = Self {
             shared,
@@ -118,7 +121,9 @@ impl PartitionCopier {
     /// as lost.
     pub fn has_start_offset(&self) -> bool {
         let copied = self.state().tail.copied;
-        self.shared.journal.with_offset_map(self.lane.stream, self.lane.partition, |map| map.offset_of(copied).is_some())
+        self.shared
+            .journal
+            .with_offset_map(self.lane.stream, self.lane.partition, |map| map.offset_of(copied).is_some())
     }
 
     /// Records the Kafka partition's start offset, even if it has no events.
@@ -135,7 +140,8 @@ impl PartitionCopier {
     /// Records the copied count, if nothing was stored for the duration `after`.
     pub async fn checkpoint(&self, after: Duration) -> Result<(), ImportError> {
         let is_due = |state: &CopierState| {
-            let is_recorded = self.recorded_count() == CopiedCount { copied: state.tail.copied, is_exact: true };
+            let is_recorded =
+                self.recorded_count() == CopiedCount { copied: state.tail.copied, is_exact: true };
             !is_recorded && state.stable_since.is_some_and(|since| since.elapsed() >= after)
         };
         // Only a stopped copier waits for batches in flight.
@@ -162,8 +168,10 @@ impl PartitionCopier {
     /// first event of another publisher, so the reader may get duplicates but misses nothing.
     pub fn translate_offset(&self, next: KafkaOffset) -> Offset {
         let CopiedTail { copied, mixed_from, .. } = self.state().tail;
-        let number =
-            self.shared.journal.with_offset_map(self.lane.stream, self.lane.partition, |map| map.number_at(next));
+        let number = self
+            .shared
+            .journal
+            .with_offset_map(self.lane.stream, self.lane.partition, |map| map.number_at(next));
         Offset(number.min(copied).min(mixed_from.map_or(copied, |from| from.0)))
     }
 
@@ -195,11 +203,15 @@ impl PartitionCopier {
     async fn load_tail(&self, latest: &Latest, recorded: CopiedCount) -> Result<(), ImportError> {
         let ImportContext { client, journal, timeout, skips, .. } = &*self.shared;
         let checkpoint = (recorded, skips.assume_import_only);
-        let tail = tail::read_tail(client, &self.stream, self.lane.partition, latest, checkpoint, *timeout).await?;
-        let next = journal.with_offset_map(self.lane.stream, self.lane.partition, |map| map.offset_of(tail.copied));
+        let tail =
+            tail::read_tail(client, &self.stream, self.lane.partition, latest, checkpoint, *timeout).await?;
+        let next =
+            journal.with_offset_map(self.lane.stream, self.lane.partition, |map| map.offset_of(tail.copied));
         if next.is_none() && tail.copied > 0 {
-            let reason =
-                format!("stream {} contains events that were not imported from {}", self.stream, self.topic_partition);
+            let reason = format!(
+                "stream {} contains events that were not imported from {}",
+                self.stream, self.topic_partition
+            );
             return Err(ImportError::Input(reason));
         }
         let mut state = self.state.lock();
@@ -216,8 +228,10 @@ impl PartitionCopier {
     ) -> Result<(), ImportError> {
         let converted = convert(fetched, from, self.event_bytes, self.shared.skips.too_large);
         for offset in &converted.skipped {
-            self.shared
-                .warn(format!("skipped an event that is too large: offset {} in {}", offset.0, self.topic_partition));
+            self.shared.warn(format!(
+                "skipped an event that is too large: offset {} in {}",
+                offset.0, self.topic_partition
+            ));
         }
         if converted.batches.is_empty() && converted.next != from {
             self.skip_to(converted.next).await?;
@@ -259,7 +273,12 @@ impl PartitionCopier {
 
     /// Publishes batches, after which reading continues at `next`. Returns `false` if another run stored them first, in
     /// which case the copy resumes after its events.
-    async fn send(&self, converted: &[ConvertedBatch], next: KafkaOffset, has_stored: bool) -> Result<bool, ImportError> {
+    async fn send(
+        &self,
+        converted: &[ConvertedBatch],
+        next: KafkaOffset,
+        has_stored: bool,
+    ) -> Result<bool, ImportError> {
         let ImportContext { client, journal, .. } = &*self.shared;
         let CopiedTail { copied, mut session, mut mixed_from } = self.state().tail;
         let (mut steps, mut numbers, mut end) = (Vec::new(), Vec::new(), copied);
@@ -280,8 +299,10 @@ impl PartitionCopier {
             session = ProducerSession(copied);
         }
         let stored = loop {
-            let batches =
-                converted.iter().zip(&numbers).map(|(item, number)| reissue(&item.batch, session.producer(*number)));
+            let batches = converted
+                .iter()
+                .zip(&numbers)
+                .map(|(item, number)| reissue(&item.batch, session.producer(*number)));
             let batches: Vec<Bytes> =
                 batches.collect::<Result<_, _>>().map_err(|error| self.to_error(&error.into(), next))?;
             self.state.lock().stable_since = None;
@@ -302,11 +323,15 @@ impl PartitionCopier {
             match rejection {
                 // The producer was idle for so long that the cluster has forgotten it.
                 Some(error) if self.state().tail.copied == copied => match error.reason {
-                    Reason::ProducerExpired if session != ProducerSession(copied) => session = ProducerSession(copied),
+                    Reason::ProducerExpired if session != ProducerSession(copied) => {
+                        session = ProducerSession(copied)
+                    }
                     _ => return Err(SdkError::Refused(error).into()),
                 },
                 _ if has_recorded && !has_stored => {
-                    journal.append(self.target(), JournalRecord::Undo { partition: self.lane.partition }).await?;
+                    journal
+                        .append(self.target(), JournalRecord::Undo { partition: self.lane.partition })
+                        .await?;
                     return self.load_tail(&latest, checkpoint).await.map(|()| false);
                 }
                 _ => return Ok(false),

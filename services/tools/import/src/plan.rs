@@ -10,12 +10,12 @@ use meridian_types::limits::{MESSAGE_BYTES_LABEL, PARTITIONS};
 use meridian_types::settings::{CleanupPolicy, Setting};
 use meridian_types::{Offset, Partition, StreamId};
 
-use crate::selection::Selection;
 use crate::error::{ImportError, none_if};
-use crate::journal::{Journal, JOURNAL_STREAM};
-use crate::kafka::{TopicConfig, OffsetSpec, Group, KafkaClient, TopicPartition, Topic};
+use crate::journal::{JOURNAL_STREAM, Journal};
 use crate::journal_entry::SourceTopic;
+use crate::kafka::{Group, KafkaClient, OffsetSpec, Topic, TopicConfig, TopicPartition};
 use crate::partition::{ImportContext, SkipOptions};
+use crate::selection::Selection;
 use crate::settings::KafkaSettings;
 
 /// The label that names the region in which a stream is being imported. The journal cannot do this, because another
@@ -107,10 +107,16 @@ impl ImportPlan {
     ) -> Result<Self, ImportError> {
         let kafka = KafkaClient::new(settings);
         let mut kafka_topics = kafka.topics().await?;
-        if let Some(name) =
-            selection.topics.iter().chain(selection.renames.keys()).find(|name| !kafka_topics.contains_key(*name))
+        if let Some(name) = selection
+            .topics
+            .iter()
+            .chain(selection.renames.keys())
+            .find(|name| !kafka_topics.contains_key(*name))
         {
-            return Err(ImportError::TopicNotFound { name: name.clone(), available: kafka_topics.into_keys().collect() });
+            return Err(ImportError::TopicNotFound {
+                name: name.clone(),
+                available: kafka_topics.into_keys().collect(),
+            });
         }
         let topology = client.admin().topology().await?;
         let journal = Journal::open(&client, timeout).await?;
@@ -142,7 +148,8 @@ impl Planner {
     }
 
     pub fn is_selected(&self, topic: &Topic) -> bool {
-        topic.source.topic != JOURNAL_STREAM && self.selection.includes_topic(&topic.source.topic, topic.is_internal)
+        topic.source.topic != JOURNAL_STREAM
+            && self.selection.includes_topic(&topic.source.topic, topic.is_internal)
     }
 
     async fn plan_all(
@@ -158,16 +165,21 @@ impl Planner {
                 kafka_topics.len()
             )));
         }
-        let partitions: Vec<_> =
-            selected.iter().flat_map(|topic| topic_partitions(&topic.source.topic).zip(topic.leaders.clone())).collect();
-        let (starts, ends) =
-            (kafka.list_offsets(&partitions, OffsetSpec::Start).await?, kafka.list_offsets(&partitions, OffsetSpec::End).await?);
+        let partitions: Vec<_> = selected
+            .iter()
+            .flat_map(|topic| topic_partitions(&topic.source.topic).zip(topic.leaders.clone()))
+            .collect();
+        let (starts, ends) = (
+            kafka.list_offsets(&partitions, OffsetSpec::Start).await?,
+            kafka.list_offsets(&partitions, OffsetSpec::End).await?,
+        );
         let mut offsets: BTreeMap<&str, u64> = BTreeMap::new();
         for (partition, _) in &partitions {
             *offsets.entry(&partition.topic).or_default() += starts[partition].distance_to(ends[partition]);
         }
         let plans: Vec<_> = selected.iter().map(|topic| self.plan_topic(topic, kafka_topics)).collect();
-        let mut topics: Vec<TopicPlan> = stream::iter(plans).buffered(CONCURRENT_TOPICS).try_collect().await?;
+        let mut topics: Vec<TopicPlan> =
+            stream::iter(plans).buffered(CONCURRENT_TOPICS).try_collect().await?;
         topics
             .iter_mut()
             .for_each(|plan| plan.offsets = offsets.get(&*plan.topic).copied().unwrap_or_default());
@@ -209,7 +221,8 @@ impl Planner {
             Ok(stream) => plan.stream = stream,
             Err(reason) => return Ok(TopicPlan { state: StreamState::Conflict(reason), ..plan }),
         }
-        let Some(row) = none_if(Reason::StreamNotFound, client.admin().get_stream(&plan.stream).await)? else {
+        let Some(row) = none_if(Reason::StreamNotFound, client.admin().get_stream(&plan.stream).await)?
+        else {
             plan.settings = stream_settings(plan.partitions, &kafka.configs(name).await?);
             return self.check_earlier_import(plan).await;
         };
@@ -230,7 +243,12 @@ impl Planner {
             return Ok(plan);
         }
         let streams = self.shared.client.admin().list_streams().await?;
-        match check_second_import(&plan, &earlier_streams, streams, self.selection.renames.contains_key(&plan.topic)) {
+        match check_second_import(
+            &plan,
+            &earlier_streams,
+            streams,
+            self.selection.renames.contains_key(&plan.topic),
+        ) {
             Ok(warning) => self.shared.warnings.lock().extend(warning),
             Err(reason) => plan.state = StreamState::Conflict(reason),
         }
@@ -238,7 +256,11 @@ impl Planner {
     }
 
     /// Returns the name of a topic's stream, or the reason why the topic cannot be imported.
-    fn stream_name(&self, plan: &TopicPlan, kafka_topics: &BTreeMap<String, Topic>) -> Result<String, String> {
+    fn stream_name(
+        &self,
+        plan: &TopicPlan,
+        kafka_topics: &BTreeMap<String, Topic>,
+    ) -> Result<String, String> {
         let stream = self.selection.stream_name(&plan.topic)?;
         let collides = |other: &&String| {
             **other != plan.topic
@@ -255,7 +277,8 @@ impl Planner {
             return Err(format!("stream {JOURNAL_STREAM} is reserved for import state: choose another name"));
         }
         // A region's Kafka listener reports its cluster id as `CLUSTER.REGION`.
-        let is_destination = plan.source.cluster.split_once('.').is_some_and(|(cluster, _)| cluster == self.cluster);
+        let is_destination =
+            plan.source.cluster.split_once('.').is_some_and(|(cluster, _)| cluster == self.cluster);
         if is_destination && name == plan.topic {
             return Err("the topic is a stream of the destination cluster, so it cannot be imported; point \
                  --bootstrap-server at a Kafka broker"
@@ -295,7 +318,8 @@ impl Planner {
 /// Returns a warning that lists the share groups. Those without members are included, because they may have been
 /// stopped in order to switch.
 fn share_group_warning(groups: &[Group]) -> Option<String> {
-    let names: Vec<&str> = groups.iter().filter(|group| group.is_share).map(|group| group.name.as_str()).collect();
+    let names: Vec<&str> =
+        groups.iter().filter(|group| group.is_share).map(|group| group.name.as_str()).collect();
     (!names.is_empty()).then(|| {
         format!(
             "share groups are not imported: {}. On Meridian, these groups would receive all events \
@@ -337,7 +361,12 @@ pub(crate) fn topic_partitions(topic: &str) -> impl Iterator<Item = TopicPartiti
 }
 
 /// Classifies an existing stream. `recorded_source` is the topic that this region's journal says it was imported from.
-fn classify_stream(plan: &TopicPlan, recorded_source: Option<&SourceTopic>, has_events: bool, region: &str) -> StreamState {
+fn classify_stream(
+    plan: &TopicPlan,
+    recorded_source: Option<&SourceTopic>,
+    has_events: bool,
+    region: &str,
+) -> StreamState {
     let TopicPlan { topic, stream, partitions, settings, source, .. } = plan;
     let rename_hint = format!("delete the stream, or choose another stream with --rename {topic}=NAME");
     if let Some(other) = settings.labels.get(IMPORT_REGION_LABEL).filter(|other| *other != region) {
@@ -434,7 +463,8 @@ mod tests {
     fn stream_inherits_topic_retention() {
         let retention = |policy: &str, ms: &str, bytes: &str| {
             let configs = [("cleanup.policy", policy), ("retention.ms", ms), ("retention.bytes", bytes)];
-            let settings = stream_settings(1, &configs.map(|(name, value)| (name.into(), value.into())).into());
+            let settings =
+                stream_settings(1, &configs.map(|(name, value)| (name.into(), value.into())).into());
             (settings.retention_ms, settings.retention_bytes, settings.labels.len())
         };
         assert_eq!(retention("delete", "604800000", "-1"), (Some(604_800_000), None, 0));
@@ -469,8 +499,10 @@ mod tests {
     fn detects_conflicting_streams() {
         let classify = |partitions, recorded_source: Option<u128>, has_events, region: &str| {
             // An empty region stands for a stream that no import has labelled.
-            let labels =
-                (!region.is_empty()).then(|| (IMPORT_REGION_LABEL.to_owned(), "us".to_owned())).into_iter().collect();
+            let labels = (!region.is_empty())
+                .then(|| (IMPORT_REGION_LABEL.to_owned(), "us".to_owned()))
+                .into_iter()
+                .collect();
             let settings = v1::StreamSettings { partitions, labels, ..Default::default() };
             classify_stream(&plan(settings), recorded_source.map(source).as_ref(), has_events, region)
         };
@@ -484,7 +516,10 @@ mod tests {
             (classify(4, Some(2), true, "us"), "recreated"),
             (classify(4, None, false, "eu"), "--region us"),
         ] {
-            assert!(matches!(&state, StreamState::Conflict(reason) if reason.contains(expected)), "{state:?}");
+            assert!(
+                matches!(&state, StreamState::Conflict(reason) if reason.contains(expected)),
+                "{state:?}"
+            );
         }
     }
 }

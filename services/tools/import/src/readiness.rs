@@ -53,10 +53,22 @@ mod tests {
 
     #[test]
     fn readers_switch_first_and_drained_requires_no_lag() {
-        let done = PhaseInputs { time_lag: Some(Duration::ZERO), lag: 0, idle_for: DRAINED_IDLE_TIME, has_readers: false };
+        let done = PhaseInputs {
+            time_lag: Some(Duration::ZERO),
+            lag: 0,
+            idle_for: DRAINED_IDLE_TIME,
+            has_readers: false,
+        };
         assert_eq!(done.phase(), Phase::Drained);
-        assert_eq!(PhaseInputs { lag: 1, ..done }.phase(), Phase::PublishersCanSwitch, "a transaction is open");
-        assert_eq!(PhaseInputs { idle_for: DRAINED_IDLE_TIME / 2, ..done }.phase(), Phase::PublishersCanSwitch);
+        assert_eq!(
+            PhaseInputs { lag: 1, ..done }.phase(),
+            Phase::PublishersCanSwitch,
+            "a transaction is open"
+        );
+        assert_eq!(
+            PhaseInputs { idle_for: DRAINED_IDLE_TIME / 2, ..done }.phase(),
+            Phase::PublishersCanSwitch
+        );
         assert_eq!(PhaseInputs { has_readers: true, lag: 900, ..done }.phase(), Phase::ReadersCanSwitch);
         for time_lag in [None, Some(MAX_CAUGHT_UP_LAG * 2)] {
             assert_eq!(PhaseInputs { time_lag, ..done }.phase(), Phase::Copying);

@@ -65,7 +65,8 @@ impl Selection {
             ("--groups", &self.groups, groups, "group with committed offsets in these topics"),
             ("--global-groups", &self.global_groups, groups, "group with committed offsets in these topics"),
         ] {
-            let unmatched = patterns.iter().filter(|pattern| !names.iter().any(|name| pattern.0.is_match(name)));
+            let unmatched =
+                patterns.iter().filter(|pattern| !names.iter().any(|name| pattern.0.is_match(name)));
             warnings.extend(unmatched.map(|pattern| format!("{option} '{}' matches no {kind}", pattern.1)));
         }
         warnings
@@ -135,6 +136,8 @@ mod tests {
         };
         let unmatched = selection.unmatched_patterns(&TOPICS, &selected_topics(&selection), &["billing"]);
         assert_eq!(unmatched.len(), 2, "{unmatched:?}");
-        assert!(unmatched[0].starts_with("--include 'ordres.*'") && unmatched[1].starts_with("--groups 'biling'"));
+        assert!(
+            unmatched[0].starts_with("--include 'ordres.*'") && unmatched[1].starts_with("--groups 'biling'")
+        );
     }
 }

@@ -64,10 +64,11 @@ impl KafkaSettings {
             return Self::parse_settings(servers, &Properties::new()).map_err(ImportError::Input);
         };
         let file_error = |reason: String| ImportError::Input(format!("{}: {reason}", file.display()));
-        let bytes = std::fs::read(file).map_err(|error| file_error(format!("cannot read the file: {error}")))?;
+        let bytes =
+            std::fs::read(file).map_err(|error| file_error(format!("cannot read the file: {error}")))?;
         // Fall back to Latin-1, as Java does.
-        let text =
-            meridian_files::decode_text(&bytes).unwrap_or_else(|_| bytes.iter().copied().map(char::from).collect());
+        let text = meridian_files::decode_text(&bytes)
+            .unwrap_or_else(|_| bytes.iter().copied().map(char::from).collect());
         Self::parse_settings(servers, &properties::parse(&text)).map_err(file_error)
     }
 
@@ -118,7 +119,8 @@ fn read_credentials(properties: &Properties) -> Result<SaslCredentials, String> 
          copy with MirrorMaker 2",
     )?;
     let jaas = properties::jaas_options(first_value(properties, &["sasl.jaas.config"]).unwrap_or_default());
-    let lookup = |key: &str| first_value(&jaas, &[key]).or(first_value(properties, &[&format!("sasl.{key}")]));
+    let lookup =
+        |key: &str| first_value(&jaas, &[key]).or(first_value(properties, &[&format!("sasl.{key}")]));
     let (Some(user), Some(password)) = (lookup("username"), lookup("password")) else {
         return Err("the SASL username or password is missing: set username=\"…\" password=\"…\" in \
              sasl.jaas.config (end each continued line with \\), or set sasl.username and sasl.password"
@@ -210,7 +212,8 @@ mod tests {
     #[test]
     fn parses_broker_addresses_like_kafka() {
         let configured = Some("a, SASL_SSL://b:9093,[::1]:7,[::2],");
-        let settings = KafkaSettings::parse_settings(configured, &properties::parse("bootstrap.servers=c:1")).unwrap();
+        let settings =
+            KafkaSettings::parse_settings(configured, &properties::parse("bootstrap.servers=c:1")).unwrap();
         let servers: Vec<String> = settings.servers.iter().map(Address::to_string).collect();
         assert_eq!(servers, ["a:9092", "b:9093", "[::1]:7", "[::2]:9092"]);
         for bad in ["", "a:b", ":1", "a:70000", "ada:secret@a:1"] {
@@ -225,7 +228,8 @@ mod tests {
             "security.protocol=SASL_PLAINTEXT\nsasl.mechanism=SCRAM-SHA-512\nsasl.jaas.config=M required username=\"u\" password=\"p\";",
             "security.protocol=sasl_plaintext\nsasl.mechanisms=scram-sha-512\nsasl.username=u\nsasl.password=p",
         ] {
-            let SaslCredentials { mechanism, user, password } = parse_settings(text).unwrap().credentials.unwrap();
+            let SaslCredentials { mechanism, user, password } =
+                parse_settings(text).unwrap().credentials.unwrap();
             assert_eq!((mechanism, &*user, &*password), (SaslMechanism::ScramSha512, "u", "p"));
         }
     }

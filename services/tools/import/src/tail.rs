@@ -22,14 +22,20 @@ impl ProducerSession {
     /// overflow.
     pub fn producer(self, number: u64) -> Option<Producer> {
         let sequence = Sequence::new(i32::try_from(number.checked_sub(self.0)?).ok()?)?;
-        Some(Producer { id: ProducerId((PRODUCER_ID_BASE + self.0).cast_signed()), epoch: ProducerEpoch(0), sequence })
+        Some(Producer {
+            id: ProducerId((PRODUCER_ID_BASE + self.0).cast_signed()),
+            epoch: ProducerEpoch(0),
+            sequence,
+        })
     }
 
     /// Returns a batch's session and first event number, or `None` if no import sent it.
     fn from_batch(batch: &[u8]) -> Option<(Self, u64)> {
         let view = BatchView::new(batch).ok()?;
-        let first =
-            u64::try_from(view.producer_id().0).ok()?.checked_sub(PRODUCER_ID_BASE).filter(|first| *first < PRODUCER_ID_BASE)?;
+        let first = u64::try_from(view.producer_id().0)
+            .ok()?
+            .checked_sub(PRODUCER_ID_BASE)
+            .filter(|first| *first < PRODUCER_ID_BASE)?;
         Some((Self(first), first + u64::try_from(view.base_sequence()).ok()?))
     }
 }
@@ -78,7 +84,8 @@ impl TailSearch {
     /// means that the user vouches that no one else has published.
     fn tail(&self, end: Offset, recorded: CopiedCount, assume_import_only: bool) -> Option<CopiedTail> {
         if let Some((session, copied)) = self.last {
-            let mixed_from = self.aligned_end.or(self.first).filter(|_| self.aligned_end != Some(Offset(copied)));
+            let mixed_from =
+                self.aligned_end.or(self.first).filter(|_| self.aligned_end != Some(Offset(copied)));
             return Some(CopiedTail { copied, session, mixed_from });
         }
         // All imported events were deleted, but the deleted range may also include events of other publishers.
@@ -109,8 +116,7 @@ pub(crate) async fn read_tail(
         let from = Offset(until.0.saturating_sub(window));
         let mut start = cursor.clone();
         start.set(*origin, partition, from);
-        let options =
-            ConsumerOptions { from: StartFrom::Cursor(start),  timeout, ..Default::default() };
+        let options = ConsumerOptions { from: StartFrom::Cursor(start), timeout, ..Default::default() };
         let mut consumer = client.consumer(stream, options)?.only_partitions([partition]);
         let (mut next, mut retained_from) = (from, from);
         while next < until {
@@ -179,7 +185,9 @@ mod tests {
     fn deleted_events_count_only_with_journal_or_user_assumption() {
         let copied = |first: Option<u64>, end, is_exact, assume_import_only| {
             let search = TailSearch { first: first.map(Offset), ..TailSearch::default() };
-            search.tail(Offset(end), CopiedCount { copied: 10, is_exact }, assume_import_only).map(|tail| tail.copied)
+            search
+                .tail(Offset(end), CopiedCount { copied: 10, is_exact }, assume_import_only)
+                .map(|tail| tail.copied)
         };
         assert_eq!(copied(None, 10, true, false), Some(10));
         assert_eq!(copied(None, 60, true, false), Some(10), "others have published 50");

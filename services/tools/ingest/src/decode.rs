@@ -55,7 +55,9 @@ pub fn utf8_reader(bytes: BoxedReader) -> io::Result<BoxedReader> {
 fn peek_prefix(mut bytes: BoxedReader, signatures: &[&[u8]]) -> io::Result<(Vec<u8>, BoxedReader)> {
     let mut head = vec![0; BUFFER_BYTES];
     let mut len = 0;
-    let is_ambiguous = |head: &[u8]| signatures.iter().any(|signature| signature.len() > head.len() && signature.starts_with(head));
+    let is_ambiguous = |head: &[u8]| {
+        signatures.iter().any(|signature| signature.len() > head.len() && signature.starts_with(head))
+    };
     while len < 2 || is_ambiguous(&head[..len]) {
         match bytes.read(&mut head[len..]) {
             Ok(0) => break,
@@ -166,7 +168,10 @@ mod tests {
         let mut truncated = utf_16(&with_bom, u16::to_le_bytes);
         truncated.pop();
         assert!(
-            read(&truncated).unwrap_err().to_string().contains("starts as UTF-16LE but contains invalid bytes")
+            read(&truncated)
+                .unwrap_err()
+                .to_string()
+                .contains("starts as UTF-16LE but contains invalid bytes")
         );
     }
 

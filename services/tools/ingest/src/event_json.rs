@@ -215,7 +215,9 @@ fn row_error<T>(reason: impl Into<String>) -> Result<T, ValueError> {
 
 fn decode_bytes(text: Option<&RawValue>, base64: Option<String>) -> Result<Option<Bytes>, ValueError> {
     match (text, base64) {
-        (Some(_), Some(_)) => row_error("a key or value is given both as text and in base64; use only one form"),
+        (Some(_), Some(_)) => {
+            row_error("a key or value is given both as text and in base64; use only one form")
+        }
         (Some(text), None) => raw_to_bytes(text),
         (None, Some(base64)) => match BASE64.decode(&base64) {
             Ok(bytes) => Ok(Some(Bytes::from(bytes))),
@@ -315,7 +317,10 @@ mod tests {
         let mut row = EventRow::new(&event, &regions);
         row.may_be_repeated = true;
         let marked = serde_json::to_string(&row).unwrap();
-        assert!(marked.ends_with(r#""may_be_repeated":true}"#) && is_metadata_row(marked.as_bytes()), "{marked}");
+        assert!(
+            marked.ends_with(r#""may_be_repeated":true}"#) && is_metadata_row(marked.as_bytes()),
+            "{marked}"
+        );
         let gap = Gap { lane: event.lane, first: Offset(1), next: Offset(2), reason: "gone".into() };
         let gap = serde_json::to_string(&GapRow::new(&gap, &regions)).unwrap();
         assert!(is_metadata_row(gap.as_bytes()));

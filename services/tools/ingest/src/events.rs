@@ -9,8 +9,8 @@ use meridian_sdk::Event;
 use meridian_types::limits::{EVENT_BYTES, LARGE_EVENT_BYTES, MESSAGE_BYTES_LABEL};
 use meridian_types::there_are;
 
-use super::values::{SyntaxError, Next, Value, ValueSplitter};
-use super::{InputError, InputFormat, InputEvent, ReadOptions, fields, format, decode};
+use super::values::{Next, SyntaxError, Value, ValueSplitter};
+use super::{InputError, InputEvent, InputFormat, ReadOptions, decode, fields, format};
 use crate::event_json;
 
 const CHUNK_LINES: usize = 256;
@@ -63,7 +63,9 @@ impl EventReader {
             buffer: vec![0; READ_BUFFER_BYTES],
             values: match options.format {
                 InputFormat::Text => ValueSplitter::for_lines(MAX_ENCODING_FACTOR * max_event_bytes),
-                form => ValueSplitter::new(form == InputFormat::Verbatim, MAX_ENCODING_FACTOR * max_event_bytes),
+                form => {
+                    ValueSplitter::new(form == InputFormat::Verbatim, MAX_ENCODING_FACTOR * max_event_bytes)
+                }
             },
             has_key: options.allow_missing || options.fields.key.is_none(),
             has_time: options.allow_missing || options.fields.time.is_none(),
@@ -123,8 +125,11 @@ impl EventReader {
                     Some(self.invalid(line, reason, can_be_skipped))
                 }
             };
-            let (max_events, max_bytes) =
-                if self.lacks_field() { (FIELD_SEARCH_EVENTS, FIELD_SEARCH_BYTES) } else { (CHUNK_LINES, CHUNK_BYTES) };
+            let (max_events, max_bytes) = if self.lacks_field() {
+                (FIELD_SEARCH_EVENTS, FIELD_SEARCH_BYTES)
+            } else {
+                (CHUNK_LINES, CHUNK_BYTES)
+            };
             if end.is_some() || lines.len() >= max_events || bytes >= max_bytes {
                 return self.check_fields(lines, end);
             }
@@ -154,7 +159,8 @@ impl EventReader {
         if self.count <= self.options.skip {
             return Ok(None);
         }
-        let invalid = |reason| InputError { number, reason, events_before: self.count - 1, is_skippable: true };
+        let invalid =
+            |reason| InputError { number, reason, events_before: self.count - 1, is_skippable: true };
         let ReadOptions { fields, format, headers, trace, .. } = &mut self.options;
         if *format == InputFormat::Auto {
             // A requested field refers to the JSON object itself, so do not detect metadata in that case.
@@ -196,7 +202,11 @@ impl EventReader {
     }
 
     /// Returns the chunk, or an error without any events if none of them has a requested field.
-    fn check_fields(&mut self, lines: Vec<InputEvent>, end: Option<ReadEnd>) -> (Vec<InputEvent>, Option<ReadEnd>) {
+    fn check_fields(
+        &mut self,
+        lines: Vec<InputEvent>,
+        end: Option<ReadEnd>,
+    ) -> (Vec<InputEvent>, Option<ReadEnd>) {
         self.is_buffering.store(false, Ordering::Relaxed);
         let Some(first) = lines.first().filter(|_| self.lacks_field()) else { return (lines, end) };
         let field = if self.has_key { &self.options.fields.time } else { &self.options.fields.key };
@@ -215,7 +225,8 @@ impl EventReader {
             "{scope} field {field:?}: {detail}; nothing was published (use --allow-missing to publish \
              events without the field)"
         );
-        let invalid = InputError { number: first.number, reason, events_before: first.index - 1, is_skippable: false };
+        let invalid =
+            InputError { number: first.number, reason, events_before: first.index - 1, is_skippable: false };
         (Vec::new(), Some(ReadEnd::Invalid(invalid)))
     }
 }
@@ -293,7 +304,10 @@ mod tests {
     }
 
     fn with_key_field(field: &str) -> ReadOptions {
-        ReadOptions { fields: FieldNames { key: Some(field.to_owned()), time: None }, ..ReadOptions::default() }
+        ReadOptions {
+            fields: FieldNames { key: Some(field.to_owned()), time: None },
+            ..ReadOptions::default()
+        }
     }
 
     #[test]
@@ -386,7 +400,8 @@ mod tests {
         assert_eq!(lines.len(), 1);
         assert_eq!(invalid.map(|b| (b.number, b.reason)), Some((2, too_large_message(EVENT_BYTES))));
         // The key counts towards the limit.
-        let (_, invalid) = read_with(format!("{{\"k\":\"{}\"}}", "x".repeat(EVENT_BYTES / 2)), with_key_field("k"));
+        let (_, invalid) =
+            read_with(format!("{{\"k\":\"{}\"}}", "x".repeat(EVENT_BYTES / 2)), with_key_field("k"));
         assert_eq!(invalid.map(|b| b.reason), Some(too_large_message(EVENT_BYTES)));
         // Endless input without a newline.
         let mut endless = events(io::repeat(b'1'), ReadOptions::default());
@@ -404,7 +419,8 @@ mod tests {
     #[test]
     fn uses_stream_size_limit() {
         let limit = 2 * EVENT_BYTES;
-        let options = ReadOptions { format: InputFormat::Text, max_event_bytes: Some(limit), ..ReadOptions::default() };
+        let options =
+            ReadOptions { format: InputFormat::Text, max_event_bytes: Some(limit), ..ReadOptions::default() };
         let fits = "x".repeat(limit);
         let (lines, invalid) = read_with(format!("{fits}\n{fits}x\n"), options);
         assert_eq!(lines.len(), 1);
@@ -424,7 +440,10 @@ mod tests {
         );
         // One event with the field is enough, even if its value is null.
         assert_eq!(read_with(format!("{text}{{\"custmer\":null}}"), with_key_field("custmer")).1, None);
-        assert_eq!(read_with(&text, ReadOptions { allow_missing: true, ..with_key_field("custmer") }).1, None);
+        assert_eq!(
+            read_with(&text, ReadOptions { allow_missing: true, ..with_key_field("custmer") }).1,
+            None
+        );
         // Events that arrive one at a time are buffered until one has the field.
         let streaming =
             io::Cursor::new("{\"a\":1}\n").chain(io::Cursor::new("{\"b\":1}\n")).chain(io::repeat(b' '));

@@ -67,8 +67,10 @@ impl FieldNames {
             return Ok(FieldValues::default());
         }
         let mut json = serde_json::Deserializer::from_str(text);
-        let [key, time] = FieldsVisitor(names).deserialize(&mut json).map_err(|error| from_json_error(&error))?;
-        let mut values = FieldValues { has_key: key.is_some(), has_time: time.is_some(), ..FieldValues::default() };
+        let [key, time] =
+            FieldsVisitor(names).deserialize(&mut json).map_err(|error| from_json_error(&error))?;
+        let mut values =
+            FieldValues { has_key: key.is_some(), has_time: time.is_some(), ..FieldValues::default() };
         if let (Some(raw), Some(name)) = (key, &self.key) {
             values.key = raw_to_bytes(raw)?;
             if raw.get().starts_with(['{', '[']) {

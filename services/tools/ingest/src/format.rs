@@ -62,7 +62,8 @@ pub fn detect(text: &[u8]) -> Option<&'static str> {
             "the input is a tar archive; extract it with tar -xOf FILE | meridian publish STREAM --file -",
         );
     }
-    let by_signature = SIGNATURES.iter().find(|(signature, _)| text.starts_with(signature)).map(|(_, hint)| *hint);
+    let by_signature =
+        SIGNATURES.iter().find(|(signature, _)| text.starts_with(signature)).map(|(_, hint)| *hint);
     let detectors: [(Detector, &str); 3] = [
         (
             is_yaml,
@@ -138,7 +139,8 @@ fn is_log(text: &[u8]) -> bool {
         let separators = word.bytes().filter(|byte| b":-/.TZ+,".contains(byte)).count();
         digits >= 4 && separators >= 2 && digits + separators == word.len()
     };
-    let strip_punctuation = |word: &str| word.trim_matches(['[', ']', ':', '<', '>', '(', ')', '|']).to_owned();
+    let strip_punctuation =
+        |word: &str| word.trim_matches(['[', ']', ':', '<', '>', '(', ')', '|']).to_owned();
     let words: Vec<String> = line.split_whitespace().take(4).map(strip_punctuation).collect();
     // A line with only a time is more likely CSV or a value.
     words.len() > 1
@@ -157,7 +159,9 @@ fn is_csv(text: &[u8]) -> bool {
         let name = name.trim().trim_matches('"');
         !name.is_empty() && !name.contains(['{', '}', '[', ']', '"'])
     };
-    ['\t', ';', ','].into_iter().any(|separator| line.contains(separator) && line.split(separator).all(is_name))
+    ['\t', ';', ',']
+        .into_iter()
+        .any(|separator| line.contains(separator) && line.split(separator).all(is_name))
 }
 
 #[cfg(test)]

@@ -3,11 +3,11 @@
 //! Reading runs on its own thread. It buffers only a few chunks, and never a value much larger than the event size
 //! limit.
 
+mod decode;
+pub mod event_json;
 mod events;
 pub mod fields;
 mod format;
-pub mod event_json;
-mod decode;
 mod values;
 
 use std::fs::File;
@@ -20,7 +20,7 @@ use meridian_sdk::{Event, Header, Trace};
 use meridian_terminal::exit::Failure;
 use tokio::sync::mpsc;
 
-use self::events::{ReadEnd, EventReader};
+use self::events::{EventReader, ReadEnd};
 
 pub use self::fields::{FieldNames, ValueError};
 
@@ -127,7 +127,8 @@ impl Input {
             let mut events = EventReader::new(self.bytes, options, Arc::clone(&self.is_buffering));
             loop {
                 let (chunk, end) = events.next_chunk();
-                self.has_metadata.store(events.options.format == InputFormat::WithMetadata, Ordering::Relaxed);
+                self.has_metadata
+                    .store(events.options.format == InputFormat::WithMetadata, Ordering::Relaxed);
                 // Stop if the receiver was dropped.
                 if !chunk.is_empty() && sender.blocking_send(Ok(chunk)).is_err() {
                     return;

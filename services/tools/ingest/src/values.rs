@@ -44,10 +44,12 @@ pub enum Next {
 }
 
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
-const UNCLOSED_ARRAY: &str = "the input ends before the array is closed: it is truncated or still being written";
+const UNCLOSED_ARRAY: &str =
+    "the input ends before the array is closed: it is truncated or still being written";
 const MISSING_COMMA: &str = "missing comma between two array elements";
 const TRAILING_COMMA: &str = "trailing comma after the last array element; remove it";
-const COMMA_AFTER_VALUE: &str = "unexpected comma after the value; remove it, or enclose all values in [ and ]";
+const COMMA_AFTER_VALUE: &str =
+    "unexpected comma after the value; remove it, or enclose all values in [ and ]";
 
 /// The splitter's position within an array that is being split into elements.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -145,8 +147,9 @@ impl ValueSplitter {
                 Err(next) => return next,
             };
             let is_array = self.array_state == ArrayState::Outside && self.buffer[start] == b'[';
-            let should_split =
-                self.split_arrays.or_else(|| if is_array { self.is_element_array(start) } else { Some(false) });
+            let should_split = self
+                .split_arrays
+                .or_else(|| if is_array { self.is_element_array(start) } else { Some(false) });
             let Some(should_split) = should_split else { return self.need_more() };
             self.split_arrays = Some(should_split);
             if should_split && is_array {
@@ -185,7 +188,8 @@ impl ValueSplitter {
         loop {
             let blank = self.buffer.iter().take_while(|byte| byte.is_ascii_whitespace()).count();
             // Keep the whitespace before a value on its own line for now.
-            let lines = self.buffer[..blank].iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1);
+            let lines =
+                self.buffer[..blank].iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1);
             self.discard(lines);
             let start = blank - lines;
             // Concatenated files still contain their byte order marks.
@@ -285,7 +289,8 @@ impl ValueSplitter {
         // In line-delimited input, report the error within the line itself instead of in the lines after it.
         let line_error = parse_error(&self.buffer[..self.line_end().unwrap_or(self.buffer.len())]);
         let is_truncated = line_error.as_ref().is_some_and(Error::is_eof);
-        let is_line = self.array_state == ArrayState::Outside && self.is_line_delimited.unwrap_or(!is_truncated);
+        let is_line =
+            self.array_state == ArrayState::Outside && self.is_line_delimited.unwrap_or(!is_truncated);
         let error = if is_line { line_error } else { error };
         let reason = match (message, error) {
             (Some(message), _) => message.to_owned(),

@@ -9,7 +9,7 @@ use meridian_sdk::{Consumer, ConsumerOptions, Item, StartFrom};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::human::escape;
 use meridian_terminal::signals::Signals;
-use meridian_terminal::{human, timestamp, output};
+use meridian_terminal::{human, output, timestamp};
 use meridian_types::{TenantName, Timestamp};
 use serde_json::Value;
 
@@ -165,7 +165,10 @@ fn format_record(record: &Record) -> String {
     if event.details != Value::Null {
         outcome += &format!("  {}", escape(&event.details.to_string()));
     }
-    format_columns([&timestamp::format_utc(record.started_ms), &principal, &source, &call, &resource], &outcome)
+    format_columns(
+        [&timestamp::format_utc(record.started_ms), &principal, &source, &call, &resource],
+        &outcome,
+    )
 }
 
 fn format_columns([time, principal, source, call, resource]: [&str; 5], outcome: &str) -> String {
@@ -206,8 +209,10 @@ mod tests {
     fn formats_record_as_one_escaped_line() {
         let extra = r#","from":"10.0.0.7:5","call":"StreamService.CreateStream","on":"default/o\n\u001b[2J\u202e\"é",
             "outcome":"OK","details":{"partitions":4},"count":1200"#;
-        let record = CallTracker::default().apply(&event("a", "completed", 1_709_553_600_000, extra)).unwrap();
-        let cells: Vec<String> = format_record(&record).split("  ").map(|cell| cell.trim().to_owned()).collect();
+        let record =
+            CallTracker::default().apply(&event("a", "completed", 1_709_553_600_000, extra)).unwrap();
+        let cells: Vec<String> =
+            format_record(&record).split("  ").map(|cell| cell.trim().to_owned()).collect();
         let cells: Vec<&str> = cells.iter().map(String::as_str).filter(|cell| !cell.is_empty()).collect();
         assert_eq!(
             cells,

@@ -9,7 +9,7 @@ use meridian_access::PrincipalName;
 use meridian_node::certificates::{self, AuthorityDir, IssuedCertificate};
 use meridian_node::config::TlsSection;
 use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::{human, timestamp, output};
+use meridian_terminal::{human, output, timestamp};
 use meridian_tls::{CertificateNames, NodeName, Subject};
 use meridian_types::{ClusterUuid, NodeId};
 use serde::Deserialize;
@@ -207,7 +207,10 @@ fn init(args: &Init) -> Outcome {
         )));
     }
     let authority = AuthorityDir::create(dir, &args.trust_domain, args.valid_for)?;
-    eprintln!("{}: CA certificate; distribute it to all nodes and clients", authority.certificate_path().display());
+    eprintln!(
+        "{}: CA certificate; distribute it to all nodes and clients",
+        authority.certificate_path().display()
+    );
     eprintln!(
         "{}: CA private key; do not store it on a node, because the key can sign a certificate for any identity",
         authority.certificate_path().with_extension("key").display()
@@ -251,7 +254,8 @@ struct NodeRequest {
 
 impl NodeFile {
     fn read(path: &Path) -> Result<Self, Failure> {
-        let file_error = |error: &dyn std::fmt::Display| Failure::input(format!("{}: {error}", path.display()));
+        let file_error =
+            |error: &dyn std::fmt::Display| Failure::input(format!("{}: {error}", path.display()));
         let text = meridian_files::read_text(path).map_err(|error| file_error(&error))?;
         toml::from_str(&text).map_err(|error| file_error(&error))
     }
@@ -259,7 +263,8 @@ impl NodeFile {
     /// Returns the nodes with these IDs, or all nodes if `ids` is empty.
     fn node_requests(&self, ids: &[u32]) -> Result<Vec<NodeRequest>, Failure> {
         let cluster = self.cluster.uuid;
-        let added = self.node.as_ref().and_then(|section| Some((section.id, section.advertise_client.as_deref()?)));
+        let added =
+            self.node.as_ref().and_then(|section| Some((section.id, section.advertise_client.as_deref()?)));
         let nodes = self.cluster.nodes.iter().map(|node| (node.id, node.client.as_str())).chain(added);
         let nodes: Vec<(u32, &str)> = nodes.collect();
         let known_ids: BTreeSet<u32> = nodes.iter().map(|(id, _)| *id).collect();
@@ -287,7 +292,8 @@ fn issue_nodes(args: &Node) -> Outcome {
         None => {
             // clap guarantees that `--cluster-uuid` is present.
             let cluster = args.cluster_uuid.unwrap_or_default();
-            let node = |id: &u32| NodeRequest { node: NodeName { cluster, node: NodeId(*id) }, hosts: Vec::new() };
+            let node =
+                |id: &u32| NodeRequest { node: NodeName { cluster, node: NodeId(*id) }, hosts: Vec::new() };
             args.nodes.iter().map(node).collect()
         }
     };
@@ -295,7 +301,8 @@ fn issue_nodes(args: &Node) -> Outcome {
     let mut issued = Vec::new();
     for NodeRequest { node, mut hosts } in requests {
         hosts.extend(args.host.iter().cloned());
-        let summary = format!("certificates for node {}, with client addresses {}", node.node, hosts.join(", "));
+        let summary =
+            format!("certificates for node {}, with client addresses {}", node.node, hosts.join(", "));
         for local in LOCAL_HOSTS.map(str::to_owned) {
             if !hosts.contains(&local) {
                 hosts.push(local);

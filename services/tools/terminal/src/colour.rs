@@ -6,7 +6,8 @@ use std::sync::LazyLock;
 use anstream::{AutoStream, ColorChoice};
 use clap::builder::styling::AnsiColor;
 
-static COLOUR_ENABLED: LazyLock<bool> = LazyLock::new(|| AutoStream::choice(&std::io::stdout()) != ColorChoice::Never);
+static COLOUR_ENABLED: LazyLock<bool> =
+    LazyLock::new(|| AutoStream::choice(&std::io::stdout()) != ColorChoice::Never);
 
 /// Severity of a piece of output, which selects its colour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

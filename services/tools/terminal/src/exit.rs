@@ -77,21 +77,33 @@ pub fn set_auth_advice(advice: String) {
 
 impl From<SdkError> for Failure {
     fn from(error: SdkError) -> Self {
-        Self { exit: client_exit_code(&error), message: error_message(&error, Some(&error), AUTH_ADVICE.get()) }
+        Self {
+            exit: client_exit_code(&error),
+            message: error_message(&error, Some(&error), AUTH_ADVICE.get()),
+        }
     }
 }
 
 impl From<PublishError> for Failure {
     fn from(error: PublishError) -> Self {
         let client_error = if let PublishError::Client(error) = &error { Some(error) } else { None };
-        Self { exit: publish_exit_code(&error), message: error_message(&error, client_error, AUTH_ADVICE.get()) }
+        Self {
+            exit: publish_exit_code(&error),
+            message: error_message(&error, client_error, AUTH_ADVICE.get()),
+        }
     }
 }
 
 /// Formats an error with its request ID, for lookup in the audit stream, and with `advice` if authentication failed.
-fn error_message(error: &dyn std::error::Error, client_error: Option<&SdkError>, advice: Option<&String>) -> String {
+fn error_message(
+    error: &dyn std::error::Error,
+    client_error: Option<&SdkError>,
+    advice: Option<&String>,
+) -> String {
     let (id, is_auth_failure) = match client_error {
-        Some(SdkError::Refused(rejection)) => (rejection.request_id(), rejection.reason == Reason::Unauthenticated),
+        Some(SdkError::Refused(rejection)) => {
+            (rejection.request_id(), rejection.reason == Reason::Unauthenticated)
+        }
         Some(SdkError::Foreign { code, .. }) => (None, code.is_empty()),
         _ => (None, false),
     };
@@ -287,8 +299,9 @@ mod tests {
     #[test]
     fn adds_advice_to_authentication_errors() {
         let advice = "add --context prod".to_owned();
-        let has_advice =
-            |error: SdkError| error_message(&error, Some(&error), Some(&advice)).ends_with(&format!("\n{advice}"));
+        let has_advice = |error: SdkError| {
+            error_message(&error, Some(&error), Some(&advice)).ends_with(&format!("\n{advice}"))
+        };
         let foreign =
             |code: &str| SdkError::Foreign { endpoints: "a".into(), code: code.into(), message: "b".into() };
         assert!(has_advice(SdkError::Refused(ApiError::new(Reason::Unauthenticated, "no"))));

@@ -3,11 +3,11 @@
 pub mod colour;
 pub mod exit;
 pub mod human;
-pub mod timestamp;
-pub mod suggest;
 pub mod output;
 pub mod private_file;
 pub mod prompt;
 pub mod read_progress;
 pub mod signals;
+pub mod suggest;
 pub mod table;
+pub mod timestamp;

@@ -7,7 +7,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::exit::{Exit, Failure, exit_immediately, exit_by_sigterm};
+use crate::exit::{Exit, Failure, exit_by_sigterm, exit_immediately};
 
 /// Time after a signal before a client command is forced to exit, since it may be blocked writing its output.
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
@@ -32,7 +32,8 @@ impl Signals {
     }
 
     fn new(stop: CancellationToken, grace_period: Option<Duration>) -> Result<Self, Failure> {
-        let listen_error = |error: std::io::Error| Failure::input(format!("cannot listen for signals: {error}"));
+        let listen_error =
+            |error: std::io::Error| Failure::input(format!("cannot listen for signals: {error}"));
         let mut terminate = signal(SignalKind::terminate()).map_err(listen_error)?;
         let mut interrupt = signal(SignalKind::interrupt()).map_err(listen_error)?;
         let signals = Self { stop, first: Arc::default() };

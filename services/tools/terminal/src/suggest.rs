@@ -59,7 +59,8 @@ impl HasReason for GroupError {
 
 /// Returns whether `word` is probably a misspelling of `intended`.
 pub fn is_typo(word: &str, intended: &str) -> bool {
-    word != intended && strsim::normalized_damerau_levenshtein(&word.to_lowercase(), intended) >= TYPO_SIMILARITY
+    word != intended
+        && strsim::normalized_damerau_levenshtein(&word.to_lowercase(), intended) >= TYPO_SIMILARITY
 }
 
 /// Builds the error for a region that does not exist.
@@ -133,7 +134,9 @@ pub async fn for_grant<T>(admin: &Admin, grant: &Grant, result: Result<T, SdkErr
     };
     let candidates = tokio::time::timeout(LOOKUP_TIMEOUT, candidates).await.ok().flatten();
     let mut failure = Failure::from(error);
-    if let Some((name, candidates)) = candidates.filter(|(name, candidates)| !candidates.iter().any(|candidates| candidates == name)) {
+    if let Some((name, candidates)) =
+        candidates.filter(|(name, candidates)| !candidates.iter().any(|candidates| candidates == name))
+    {
         add_suggestions(&mut failure, name, &candidates);
     }
     Err(failure)

@@ -15,7 +15,8 @@ pub enum Column<'a> {
 /// Appends a table to a page. An empty cell is shown as `-`, so that scripts can count columns.
 pub fn append(page: &mut Page, columns: &[Column<'_>], rows: impl IntoIterator<Item = Vec<String>>) {
     let format_cell = |cell: &str| if cell.is_empty() { "-".to_owned() } else { human::escape(cell) };
-    let header = columns.iter().map(|(Column::Text(name) | Column::Number(name))| format_cell(&name.to_uppercase()));
+    let header =
+        columns.iter().map(|(Column::Text(name) | Column::Number(name))| format_cell(&name.to_uppercase()));
     let mut lines: Vec<Vec<String>> = vec![header.collect()];
     lines.extend(rows.into_iter().map(|row| row.iter().map(|cell| format_cell(cell)).collect()));
     let width = |index: usize| lines.iter().filter_map(|line| Some(line.get(index)?.chars().count())).max();

@@ -6,7 +6,8 @@ use jiff::{Span, SpanRelativeTo};
 use meridian_types::Timestamp;
 
 /// Examples of the accepted forms, for error messages.
-const ACCEPTED_FORMS: &str = "2024-03-04, 2024-03-04T12:00:00Z, or Unix seconds or milliseconds such as 1709553600";
+const ACCEPTED_FORMS: &str =
+    "2024-03-04, 2024-03-04T12:00:00Z, or Unix seconds or milliseconds such as 1709553600";
 
 /// Parses a time in any form that [`parse_absolute`] accepts, `now`, or a relative time such as `-5m` or `2 hours ago`.
 ///
@@ -23,7 +24,8 @@ pub fn parse(text: &str, now: jiff::Timestamp) -> Result<Timestamp, String> {
                 "{text:?} is a duration, not a point in time; for a time in the past, write -{text}"
             ));
         }
-        let time = span.to_duration(SpanRelativeTo::days_are_24_hours()).and_then(|offset| now.checked_add(offset));
+        let time =
+            span.to_duration(SpanRelativeTo::days_are_24_hours()).and_then(|offset| now.checked_add(offset));
         let time = time.map_err(|_| {
             format!("invalid relative time {text:?}: use weeks, days, hours, minutes and seconds")
         })?;
@@ -152,7 +154,10 @@ mod tests {
     fn rejects_invalid_times_with_examples() {
         for bad in ["", "yesterday", "noon", "2024-02-30", "2024-13-01", "04.03.2024", "12:00", "-5", "-"] {
             let message = parse_time(bad).unwrap_err();
-            assert!(message.contains("invalid time") && message.contains("2024-03-04T12:00:00Z"), "{bad}: {message}");
+            assert!(
+                message.contains("invalid time") && message.contains("2024-03-04T12:00:00Z"),
+                "{bad}: {message}"
+            );
         }
     }
 }

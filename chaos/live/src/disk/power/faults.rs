@@ -153,7 +153,10 @@ mod tests {
     use super::*;
 
     /// Returns the outcome of a sync that is in progress when power is lost.
-    fn outcome_at_power_loss(prepare: impl FnOnce(&SyncFaults), has_started: impl Fn(&SyncFaults) -> bool) -> SyncOutcome {
+    fn outcome_at_power_loss(
+        prepare: impl FnOnce(&SyncFaults),
+        has_started: impl Fn(&SyncFaults) -> bool,
+    ) -> SyncOutcome {
         let faults = SyncFaults::default();
         prepare(&faults);
         std::thread::scope(|scope| {
@@ -169,8 +172,14 @@ mod tests {
     #[test]
     fn power_loss_abandons_sync_in_progress() {
         let slow = Duration::from_millis(30);
-        assert_eq!(outcome_at_power_loss(|faults| faults.slow(Some(("volume", slow))), |_| true), SyncOutcome::Abandon);
-        assert_eq!(outcome_at_power_loss(|faults| faults.block("volume"), |faults| faults.blocked() == 1), SyncOutcome::Abandon);
+        assert_eq!(
+            outcome_at_power_loss(|faults| faults.slow(Some(("volume", slow))), |_| true),
+            SyncOutcome::Abandon
+        );
+        assert_eq!(
+            outcome_at_power_loss(|faults| faults.block("volume"), |faults| faults.blocked() == 1),
+            SyncOutcome::Abandon
+        );
         let faults = SyncFaults::default();
         faults.begin_power_loss();
         assert_eq!(faults.await_outcome(Path::new("volume/volume-1")), SyncOutcome::Abandon);

@@ -15,7 +15,7 @@ use fuser::{
 };
 
 use super::names::TRASH_DIR;
-use super::tree::{ROOT_INODE, FileTree};
+use super::tree::{FileTree, ROOT_INODE};
 
 /// Disables kernel caching of entries and attributes, which would be stale after a power loss.
 const TTL: Duration = Duration::ZERO;

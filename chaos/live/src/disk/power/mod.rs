@@ -8,9 +8,9 @@
 //! devices are not supported.
 
 mod faults;
-mod page_cache;
-mod names;
 mod fuse;
+mod names;
+mod page_cache;
 mod tree;
 
 use std::path::{Path, PathBuf};
@@ -21,8 +21,8 @@ use fuser::{BackgroundSession, Config, MountOption};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
+use crate::error::{ChaosError, Context as _};
 use crate::shell::run;
-use crate::error::{Context as _, ChaosError};
 
 pub use faults::ReleaseMode;
 use fuse::FuseAdapter;

@@ -98,8 +98,9 @@ impl NameTable {
     /// Makes the changes in `directory` durable. Returns the inodes that this deleted permanently.
     pub fn sync(&mut self, directory: &Path) -> io::Result<Vec<u64>> {
         let mut deleted = Vec::new();
-        let (durable, pending) =
-            std::mem::take(&mut self.undo_log).into_iter().partition(|(parent, _)| parent.as_path() == directory);
+        let (durable, pending) = std::mem::take(&mut self.undo_log)
+            .into_iter()
+            .partition(|(parent, _)| parent.as_path() == directory);
         self.undo_log = pending;
         let durable: Vec<(PathBuf, Undo)> = durable;
         for (_, undo) in durable {

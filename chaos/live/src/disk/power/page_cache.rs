@@ -147,17 +147,25 @@ impl PageCache {
     }
 
     /// Simulates a power loss: writes the surviving blocks and clears the cache.
-    pub fn lose_power(&mut self, disk: &mut impl BackingStore, loss: BlockLoss<'_, impl Rng>) -> io::Result<()> {
+    pub fn lose_power(
+        &mut self,
+        disk: &mut impl BackingStore,
+        loss: BlockLoss<'_, impl Rng>,
+    ) -> io::Result<()> {
         if let BlockLoss::Some(rng) = loss {
-            let len =
-                if rng.random_bool(0.5) { self.len } else { self.synced_len.min(self.len.min(self.truncated_at)) };
+            let len = if rng.random_bool(0.5) {
+                self.len
+            } else {
+                self.synced_len.min(self.len.min(self.truncated_at))
+            };
             if len != self.synced_len || self.truncated_at != u64::MAX {
                 self.apply_len(disk, len)?;
             }
             for (number, block) in std::mem::take(&mut self.dirty) {
                 let sectors = rng.random_range(0..=BLOCK_BYTES as usize / SECTOR_BYTES);
                 if rng.random_bool(0.5) {
-                    let written_len = if rng.random_bool(0.2) { sectors * SECTOR_BYTES } else { BLOCK_BYTES as usize };
+                    let written_len =
+                        if rng.random_bool(0.2) { sectors * SECTOR_BYTES } else { BLOCK_BYTES as usize };
                     write_block(disk, number, &block[..written_len], self.synced_len)?;
                 }
             }

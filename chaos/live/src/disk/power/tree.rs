@@ -11,9 +11,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::Mutex;
 use rand::Rng;
 
-use super::faults::{SyncOutcome, SyncFaults};
-use super::page_cache::{BackingStore, PageCache, BlockLoss};
-use super::names::{TRASH_DIR, NameTable};
+use super::faults::{SyncFaults, SyncOutcome};
+use super::names::{NameTable, TRASH_DIR};
+use super::page_cache::{BackingStore, BlockLoss, PageCache};
 
 /// FUSE's inode number for the root, regardless of the backing inode.
 pub const ROOT_INODE: u64 = 1;

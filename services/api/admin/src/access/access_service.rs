@@ -5,8 +5,8 @@ use std::str::FromStr;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use meridian_access::{
-    ApiKey, AuditEvent, AuditStage, Grant, HomeTenant, KeyId, PrincipalKind, Permission, PrincipalName, Resource,
-    Role, StoredKey,
+    ApiKey, AuditEvent, AuditStage, Grant, HomeTenant, KeyId, Permission, PrincipalKind, PrincipalName,
+    Resource, Role, StoredKey,
 };
 use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::catalog::{Access, AccessChange, Change, Outcome, ServiceAccountRow};
@@ -19,7 +19,7 @@ use crate::access::new_key::build_stored_key;
 use meridian_gateway::Gateway;
 use meridian_gateway::audit::changes::CallOutcome;
 use meridian_gateway::audit::request::NewKeyId;
-use meridian_gateway::gateway::caller::{Caller, AuthMethod};
+use meridian_gateway::gateway::caller::{AuthMethod, Caller};
 use meridian_transport::connections::Connection;
 
 /// Maximum number of grants in a `WhoAmI` response.
@@ -81,7 +81,11 @@ fn key_message(key: &StoredKey) -> v1::ApiKey {
 ///
 /// # Errors
 /// Fails if the catalog is unavailable or rejects the change.
-pub async fn add_cluster_owner(gateway: &Gateway, key: &ApiKey, principal: PrincipalName) -> Result<(), ApiError> {
+pub async fn add_cluster_owner(
+    gateway: &Gateway,
+    key: &ApiKey,
+    principal: PrincipalName,
+) -> Result<(), ApiError> {
     gateway.raise_feature_level(FeatureLevel::Access).await?;
     let grant = Grant { principal: principal.clone(), resource: Resource::Cluster, role: Role::Owner };
     let (resource, details) =
@@ -141,12 +145,16 @@ impl AccessApi {
             (parse_arg(&request.permission)?, parse_arg(&request.resource)?);
         let state = self.0.catalog().state();
         let caller = self.0.principal();
-        let subject: Option<PrincipalName> =
-            Some(&request.principal).filter(|name| !name.is_empty()).map(|name| parse_arg(name)).transpose()?;
+        let subject: Option<PrincipalName> = Some(&request.principal)
+            .filter(|name| !name.is_empty())
+            .map(|name| parse_arg(name))
+            .transpose()?;
         let decision = match (subject, caller) {
             (Some(subject), Some(caller)) if subject != *caller => {
-                let caller_decision = state.access().authorize(caller, Permission::ManageAccess, &Resource::Cluster);
-                caller_decision.map_err(|denied| ApiError::new(Reason::PermissionDenied, denied.to_string()))?;
+                let caller_decision =
+                    state.access().authorize(caller, Permission::ManageAccess, &Resource::Cluster);
+                caller_decision
+                    .map_err(|denied| ApiError::new(Reason::PermissionDenied, denied.to_string()))?;
                 state.access().authorize(&subject, permission, &resource)
             }
             (Some(subject), _) => state.access().authorize(&subject, permission, &resource),
@@ -165,11 +173,15 @@ impl AccessApi {
     }
 
     async fn create_tenant(&self, name: &str) -> Result<v1::CreateTenantResponse, ApiError> {
-        Ok(v1::CreateTenantResponse { created: self.commit_access_change(AccessChange::CreateTenant(parse_arg(name)?)).await? })
+        Ok(v1::CreateTenantResponse {
+            created: self.commit_access_change(AccessChange::CreateTenant(parse_arg(name)?)).await?,
+        })
     }
 
     async fn delete_tenant(&self, name: &str) -> Result<v1::DeleteTenantResponse, ApiError> {
-        Ok(v1::DeleteTenantResponse { deleted: self.commit_access_change(AccessChange::DeleteTenant(parse_arg(name)?)).await? })
+        Ok(v1::DeleteTenantResponse {
+            deleted: self.commit_access_change(AccessChange::DeleteTenant(parse_arg(name)?)).await?,
+        })
     }
 
     fn list_tenants(&self, request: &v1::ListTenantsRequest) -> Result<v1::ListTenantsResponse, ApiError> {
@@ -219,11 +231,17 @@ impl AccessApi {
         Ok(v1::ListServiceAccountsResponse { service_accounts, next_page_token })
     }
 
-    async fn set_home(&self, requested: Option<v1::HomeTenant>) -> Result<v1::SetHomeTenantResponse, ApiError> {
+    async fn set_home(
+        &self,
+        requested: Option<v1::HomeTenant>,
+    ) -> Result<v1::SetHomeTenantResponse, ApiError> {
         let v1::HomeTenant { principal, tenant, automatic } = requested.unwrap_or_default();
         let principal: PrincipalName = parse_arg(&principal)?;
-        let home =
-            if tenant.is_empty() { None } else { Some(HomeTenant { tenant: parse_arg(&tenant)?, automatic }) };
+        let home = if tenant.is_empty() {
+            None
+        } else {
+            Some(HomeTenant { tenant: parse_arg(&tenant)?, automatic })
+        };
         let changed = self.commit_access_change(AccessChange::SetHomeTenant(principal, home)).await?;
         Ok(v1::SetHomeTenantResponse { changed })
     }

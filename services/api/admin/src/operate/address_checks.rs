@@ -86,7 +86,8 @@ impl AddressService for AddressServer {
         (self.vetting)(&peer)?;
         let node = peer.identity.node;
         let unreached = admin.probe_addresses(node).await;
-        let (failed, recovered) = admin.unreachable_addresses().record(node, unreached.clone(), Instant::now());
+        let (failed, recovered) =
+            admin.unreachable_addresses().record(node, unreached.clone(), Instant::now());
         for UnreachedAddress { address, why, .. } in &failed {
             tracing::warn!(%node, address, why, "a running node is unreachable at its advertised address");
         }
@@ -174,7 +175,8 @@ impl Admin {
         let probe = addresses.map(|(listener, address)| {
             let row = &row;
             async move {
-                let probe = tokio::time::timeout(DIAL_TIMEOUT, self.probe_address(row, listener, address)).await;
+                let probe =
+                    tokio::time::timeout(DIAL_TIMEOUT, self.probe_address(row, listener, address)).await;
                 let why =
                     probe.unwrap_or_else(|_| Err("timed out waiting for a response".to_owned())).err()?;
                 Some(UnreachedAddress { listener: listener.into(), address: address.clone(), why })

@@ -142,7 +142,8 @@ mod tests {
         let metrics = Metrics::default();
         let exported = |is_lag_known, oldest_age| {
             let source = Some(RegionName::new("eu").unwrap());
-            let link = LinkStatus { source, is_lag_known, oldest_age, lag_events: 7, ..LinkStatus::default() };
+            let link =
+                LinkStatus { source, is_lag_known, oldest_age, lag_events: 7, ..LinkStatus::default() };
             set_link_gauges(&metrics, &[link]);
             let text = metrics.encode();
             ["known", "events", "seconds", "ms"].map(|name| {

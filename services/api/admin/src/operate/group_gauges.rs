@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::admin::Admin;
 use meridian_gateway::gateway::stream_counts::qualified_stream_name;
-use meridian_groups::runtime::coordinator::{GroupCell, Coordinator};
+use meridian_groups::runtime::coordinator::{Coordinator, GroupCell};
 use meridian_transport::metrics::{Metrics, StreamGroupLabel};
 
 /// Maximum number of groups that are exported.
@@ -54,7 +54,8 @@ pub(super) async fn collect_groups(admin: &Admin) {
         refreshes.push(tokio::spawn(refresh));
     }
     let _ = tokio::time::timeout(REFRESH_TIMEOUT, join_all(refreshes)).await;
-    let snapshots: Vec<GroupSnapshot> = cells.iter().filter_map(|(_, id, cell)| snapshot_group(admin, id, cell)).collect();
+    let snapshots: Vec<GroupSnapshot> =
+        cells.iter().filter_map(|(_, id, cell)| snapshot_group(admin, id, cell)).collect();
     let deadline = Instant::now() + LAG_TIMEOUT;
     let lookups = futures::stream::iter(snapshots).map(|snapshots| async move {
         let GroupSnapshot { label, stream, cursor, queue } = snapshots;
@@ -72,7 +73,11 @@ async fn refresh_group(admin: Admin, coordinator: Arc<Coordinator>, id: GroupId,
     let is_global =
         cell.lock().is_some_and(|state| state.group.as_ref().is_some_and(|group| group.is_global));
     if is_global
-        && admin.groups().call_coordinator(&id, Vec::new(), Ask::Get(GetGroupRequest::default())).await.is_err()
+        && admin
+            .groups()
+            .call_coordinator(&id, Vec::new(), Ask::Get(GetGroupRequest::default()))
+            .await
+            .is_err()
     {
         return;
     }
@@ -95,7 +100,8 @@ fn oldest_groups(admin: &Admin) -> Vec<(Arc<Coordinator>, GroupId, Arc<GroupCell
 fn snapshot_group(admin: &Admin, id: &GroupId, cell: &GroupCell) -> Option<GroupSnapshot> {
     let catalog = admin.catalog().state();
     let stream = catalog.stream(id.stream)?.clone();
-    let label = StreamGroupLabel { stream: qualified_stream_name(&catalog, id.stream), group: id.name.clone() };
+    let label =
+        StreamGroupLabel { stream: qualified_stream_name(&catalog, id.stream), group: id.name.clone() };
     // Locking keeps the group in memory. A group whose members have all died gets no requests, and that is when its
     // lag matters.
     let state = cell.lock()?;

@@ -114,7 +114,11 @@ async fn handle_locally(
 }
 
 /// Returns the node to forward a call to, or `None` if the call is for this node.
-fn forward_target(admin: &Admin, caller: Caller, headers: &HeaderMap) -> Result<Option<Arc<NodeRow>>, ApiError> {
+fn forward_target(
+    admin: &Admin,
+    caller: Caller,
+    headers: &HeaderMap,
+) -> Result<Option<Arc<NodeRow>>, ApiError> {
     let local = admin.local_node();
     let target = headers.get(NODE).map(|value| {
         let id = value.to_str().ok().and_then(|text| text.parse().ok()).map(NodeId);

@@ -7,10 +7,10 @@ use std::time::Duration;
 use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::catalog::{self, Command, NodeRow, PastIncarnation, RestoreRegion};
 use meridian_metadata::placement::{ChangeMembers, Join, NodeState};
-use meridian_region::{Presence, survey_surviving_data, find_live_suspect};
+use meridian_region::{Presence, find_live_suspect, survey_surviving_data};
 use meridian_types::limits::NODE_IDS;
 use meridian_types::{DiskUuid, Incarnation, NodeId, Origin, RegionName, Seq};
-use meridian_wire::{ApiError, Reason, endpoint, parse_uuid, v1};
+use meridian_wire::{ApiError, Reason, endpoint_host, parse_uuid, v1};
 use tokio::time::{Instant, timeout_at};
 
 use crate::admin::Admin;
@@ -146,7 +146,12 @@ impl Admin {
         request: &v1::DrainNodeRequest,
     ) -> Result<v1::DrainNodeResponse, ApiError> {
         let node = NodeId(request.node);
-        self.propose_placement(if request.undo { ChangeMembers::Undrain { node } } else { ChangeMembers::Drain { node } }).await?;
+        self.propose_placement(if request.undo {
+            ChangeMembers::Undrain { node }
+        } else {
+            ChangeMembers::Drain { node }
+        })
+        .await?;
         Ok(v1::DrainNodeResponse {})
     }
 
@@ -160,7 +165,11 @@ impl Admin {
             // Use one proposal, so that no shard is placed on the node in between.
             Some(join) => {
                 self.check_ready()?;
-                let changes = vec![ChangeMembers::Join(join), ChangeMembers::Drain { node }, ChangeMembers::Remove { node }];
+                let changes = vec![
+                    ChangeMembers::Join(join),
+                    ChangeMembers::Drain { node },
+                    ChangeMembers::Remove { node },
+                ];
                 self.region().request_changes(changes).await.map_err(|error| self.placement_error(error))?;
             }
             None => self.propose_placement(ChangeMembers::Remove { node }).await?,
@@ -236,8 +245,14 @@ impl Admin {
         timeout: Duration,
     ) -> Result<(), ApiError> {
         let timeout = timeout.min(LIVENESS_TIMEOUT);
-        let Some((node, witness)) = find_live_suspect(self.catalog(), lost, timeout).await else { return Ok(()) };
-        let witness = if witness == self.local_node().node { "this node".to_owned() } else { format!("node {witness}") };
+        let Some((node, witness)) = find_live_suspect(self.catalog(), lost, timeout).await else {
+            return Ok(());
+        };
+        let witness = if witness == self.local_node().node {
+            "this node".to_owned()
+        } else {
+            format!("node {witness}")
+        };
         let message = format!(
             "node {node} is still running ({witness} can reach it), so its disk is not lost; {alternative}. To \
              abandon node {node} permanently, stop it first"
@@ -270,7 +285,11 @@ impl Admin {
 
     async fn change_catalog(&self, change: catalog::Change, timeout: Duration) -> Result<(), ApiError> {
         self.gateway()
-            .commit_change_with_limits(change, timeout, Instant::now() + timeout.min(DEFAULT_PROPAGATION_TIMEOUT))
+            .commit_change_with_limits(
+                change,
+                timeout,
+                Instant::now() + timeout.min(DEFAULT_PROPAGATION_TIMEOUT),
+            )
             .await
             .map(drop)
     }
@@ -329,7 +348,10 @@ mod tests {
         };
         let reported = vec![past(1, &[5, 0], &[1, 9])];
         let discovered = vec![past(1, &[4, 7], &[2, 8]), past(2, &[1], &[1])];
-        assert_eq!(merge_past(reported, discovered.clone()), [past(1, &[5, 7], &[2, 9]), past(2, &[1], &[1])]);
+        assert_eq!(
+            merge_past(reported, discovered.clone()),
+            [past(1, &[5, 7], &[2, 9]), past(2, &[1], &[1])]
+        );
         assert_eq!(merge_past(Vec::new(), discovered.clone()), discovered, "who asked reached nobody");
     }
 
@@ -338,6 +360,10 @@ mod tests {
         for timeout in [100, 2_000, 5_000, 60_000] {
             assert!(call_timeout(timeout) < Duration::from_millis(timeout));
         }
-        assert_eq!((call_timeout(0), call_timeout(u64::MAX)), (MAX_CALL_TIMEOUT, MAX_CALL_TIMEOUT), "older clients do not say");
+        assert_eq!(
+            (call_timeout(0), call_timeout(u64::MAX)),
+            (MAX_CALL_TIMEOUT, MAX_CALL_TIMEOUT),
+            "older clients do not say"
+        );
     }
 }

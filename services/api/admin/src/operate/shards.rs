@@ -20,7 +20,8 @@ impl Admin {
         let self_id = self.local_node().node;
         let placed = state.shards().map(|(shard, row)| {
             let is_replica = row.members.contains(&self_id) || row.learner == Some(self_id);
-            let progress = local.get(&shard).filter(|_| include_unplaced || is_replica).map(ShardHandle::progress);
+            let progress =
+                local.get(&shard).filter(|_| include_unplaced || is_replica).map(ShardHandle::progress);
             shard_to_wire(shard, row, self_id, progress.as_ref())
         });
         let mut shards: Vec<v1::Shard> = placed.collect();

@@ -50,13 +50,18 @@ impl Admin {
 
     async fn poll_stalls(&self) -> Result<(), ApiError> {
         let (catalog, tracker) = (self.catalog().state(), self.reads().overview_state());
-        let links = self.links().statuses().into_iter().filter(|link| !link.is_lag_known || link.relay.is_some());
+        let links =
+            self.links().statuses().into_iter().filter(|link| !link.is_lag_known || link.relay.is_some());
         let names: BTreeSet<_> = links.filter_map(|link| link.source).collect();
         let unreachable: BTreeSet<RegionId> =
             catalog.regions().filter(|row| names.contains(&row.name)).map(|row| row.id).collect();
         let blocked = self.blocked_lanes(&unreachable).await?;
         let now = tracker.now();
-        tracker.stalls.lock().observe(now, &unreachable, blocked.iter().map(|(lane, (end, _))| (*lane, *end)));
+        tracker.stalls.lock().observe(
+            now,
+            &unreachable,
+            blocked.iter().map(|(lane, (end, _))| (*lane, *end)),
+        );
 
         let (mut report, mut overdue, mut stalled) = (Vec::new(), Vec::new(), BTreeSet::new());
         for (lane, (end, open)) in blocked.into_iter().filter(|(lane, _)| self.leads_lane(*lane)) {
@@ -103,7 +108,8 @@ impl Admin {
             for (lane, open) in reader.open_transactions()? {
                 if origins.contains(&lane.origin.region)
                     && let Some(state) = reader.lane(lane)?
-                    && admin.reads().stable_offset(lane, reader.last_stable_offset(lane, &state)?, state.end) < state.end
+                    && admin.reads().stable_offset(lane, reader.last_stable_offset(lane, &state)?, state.end)
+                        < state.end
                 {
                     blocked.entry(lane).or_insert((state.end, Vec::new())).1.push(open);
                 }
@@ -189,7 +195,8 @@ impl Admin {
         transactions.retain(|transaction| {
             let Some(Ok(lane)) = transaction.lane.as_ref().map(Lane::try_from) else { return false };
             // A report is up to a second old, and may not show the last skip yet.
-            let is_stalled = transaction.state() == State::Stalled && placement.skipped_before(lane).0 < transaction.next;
+            let is_stalled =
+                transaction.state() == State::Stalled && placement.skipped_before(lane).0 < transaction.next;
             is_stalled
                 && lane.stream == row.id
                 && (origin.is_empty() || transaction.origin_region == origin)
@@ -220,7 +227,10 @@ impl Admin {
     async fn propose_skip_changes(&self, changes: &[ChangeMembers]) -> Result<(), ApiError> {
         for changes in changes.chunks(CHANGES_PER_COMMAND) {
             self.check_skips_supported().await?;
-            self.region().request_changes(changes.to_vec()).await.map_err(|error| self.placement_error(error))?;
+            self.region()
+                .request_changes(changes.to_vec())
+                .await
+                .map_err(|error| self.placement_error(error))?;
             for change in changes {
                 let ChangeMembers::PutSkip(Skip { lane, first, committed_at, .. }) = change else { continue };
                 if committed_at.is_some() {
@@ -242,7 +252,9 @@ impl Admin {
         let catalog = self.catalog().state();
         for (node, status) in nodes.iter().zip(&statuses) {
             let recorded = catalog.node(NodeId(node.id)).map_or(0, |row| row.max_feature_level);
-            if status.as_ref().map_or(recorded, |status| status.max_feature_level) < FeatureLevel::V0_3.number() {
+            if status.as_ref().map_or(recorded, |status| status.max_feature_level)
+                < FeatureLevel::V0_3.number()
+            {
                 let message = format!(
                     "cannot skip transactions: node {} runs a release that does not support skipping; \
                      upgrade the node",

@@ -73,7 +73,12 @@ impl Admin {
 
     /// Records which nodes confirmed a deletion, and the pre-deletion end offsets of the other nodes' lanes. Retries
     /// continue in the background after this returns.
-    pub(crate) async fn record_deletion_acks(&self, stream: StreamId, unconfirmed: BTreeSet<NodeId>, ends: Cursor) {
+    pub(crate) async fn record_deletion_acks(
+        &self,
+        stream: StreamId,
+        unconfirmed: BTreeSet<NodeId>,
+        ends: Cursor,
+    ) {
         let admin = self.clone();
         let task = tokio::spawn(async move {
             let state = admin.catalog().state();
@@ -82,12 +87,19 @@ impl Admin {
                 unconfirmed.iter().filter_map(|node| deletion.pending_nodes.get(node)).copied().collect();
             let lanes: Vec<_> =
                 ends.lanes().filter(|(lane, _)| regions.contains(&lane.origin.region)).collect();
-            let confirmed = deletion.pending_nodes.keys().copied().filter(|node| !unconfirmed.contains(node)).collect();
+            let confirmed =
+                deletion.pending_nodes.keys().copied().filter(|node| !unconfirmed.contains(node)).collect();
             // Record the nodes last, so that no lane is taken for stray events merely because its end offset is not
             // recorded yet.
-            let parts = lanes.chunks(MAX_LANES_PER_COMMAND).map(|lanes| (Vec::new(), Some(build_cursor(stream, lanes))));
+            let parts = lanes
+                .chunks(MAX_LANES_PER_COMMAND)
+                .map(|lanes| (Vec::new(), Some(build_cursor(stream, lanes))));
             for (confirmed, resolved_before) in parts.chain([(confirmed, None)]) {
-                let change = catalog::Change::SettleDeletion(SettleDeletion { stream, acked_nodes: confirmed, resolved_before });
+                let change = catalog::Change::SettleDeletion(SettleDeletion {
+                    stream,
+                    acked_nodes: confirmed,
+                    resolved_before,
+                });
                 while let Err(error) = admin.propose_settlement(change.clone()).await {
                     tracing::warn!(%error, %stream, "failed to record which nodes have applied a deletion; will retry");
                     if admin.is_draining() {
@@ -107,11 +119,16 @@ impl Admin {
     }
 
     /// The stray events that this region holds.
-    async fn stray_ranges(&self, deletion: &Deletion, local_origin_only: bool) -> Result<Vec<StrayRange>, ApiError> {
+    async fn stray_ranges(
+        &self,
+        deletion: &Deletion,
+        local_origin_only: bool,
+    ) -> Result<Vec<StrayRange>, ApiError> {
         let home = self.host().local_origin().region;
         let mut shards = self.reads().shards_of_stream(&deletion.stream);
         shards.retain(|shard| {
-            deletion.may_hold_strays(shard.origin.region) && (!local_origin_only || shard.origin.region == home)
+            deletion.may_hold_strays(shard.origin.region)
+                && (!local_origin_only || shard.origin.region == home)
         });
         let extents = self.reads().extents(deletion.stream.id, shards, None).await?;
         let stray = extents.into_iter().filter_map(|extent| {
@@ -136,7 +153,8 @@ impl Admin {
             "" => StreamId(0),
             token => StreamId(token.parse().map_err(invalid_token)?),
         };
-        let size = if request.page_size == 0 { MAX_PAGE_SIZE } else { request.page_size.min(MAX_PAGE_SIZE) } as usize;
+        let size = if request.page_size == 0 { MAX_PAGE_SIZE } else { request.page_size.min(MAX_PAGE_SIZE) }
+            as usize;
         let state = self.catalog().state();
         let rows =
             state.deletions().filter(|row| row.stream.tenant == principal.tenant && row.stream.id > after);
@@ -238,8 +256,9 @@ impl Admin {
     fn represented_nodes(&self, state: &Catalog, deletion: &Deletion) -> Vec<NodeId> {
         let (local_node, home) = (self.local_node().node, self.host().local_origin().region);
         let unconfirmed = deletion.pending_nodes.iter();
-        let represented =
-            unconfirmed.filter(|(node, region)| **node == local_node || **region == home && state.node(**node).is_none());
+        let represented = unconfirmed.filter(|(node, region)| {
+            **node == local_node || **region == home && state.node(**node).is_none()
+        });
         represented.map(|(node, _)| *node).collect()
     }
 }
@@ -250,14 +269,21 @@ fn build_cursor(stream: StreamId, lanes: &[(Lane, Offset)]) -> Cursor {
     cursor
 }
 
-fn deletion_to_wire(state: &Catalog, tenant: &str, deletion: &Deletion, strays: &[StrayRange]) -> v1::Deletion {
+fn deletion_to_wire(
+    state: &Catalog,
+    tenant: &str,
+    deletion: &Deletion,
+    strays: &[StrayRange],
+) -> v1::Deletion {
     let region = |id| state.region(id).map(|row| row.name.to_string()).unwrap_or_default();
     let row = &deletion.stream;
     let unconfirmed = deletion.pending_nodes.iter();
     v1::Deletion {
         stream: Some(stream_message(tenant, row)),
         deleted_at_ms: deletion.at.0,
-        unheard: unconfirmed.map(|(node, region_id)| v1::UnheardNode { id: node.0, region: region(*region_id) }).collect(),
+        unheard: unconfirmed
+            .map(|(node, region_id)| v1::UnheardNode { id: node.0, region: region(*region_id) })
+            .collect(),
         strays: strays
             .iter()
             .map(|stray| v1::StrayEvents {

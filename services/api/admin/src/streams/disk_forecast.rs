@@ -41,7 +41,8 @@ impl RetentionUsage {
     /// Estimates the time until `disk` is full. Returns `None` if it does not fill or retention drops events first.
     fn ms_until_full(&self, disk: &NodeUsage) -> Option<u64> {
         // A disk in steady state is not filling now, but it will once retention is extended.
-        let full_in_ms = [disk.full_in_ms, self.ms_to_grow_by(disk.disk_free_bytes)].into_iter().flatten().min()?;
+        let full_in_ms =
+            [disk.full_in_ms, self.ms_to_grow_by(disk.disk_free_bytes)].into_iter().flatten().min()?;
         let by_age = self.max_age_ms.map(|limit| limit.saturating_sub(self.age_ms));
         let headroom = self.max_bytes.map(|limit| limit.saturating_sub(self.bytes));
         let by_size = headroom.map(|headroom| self.ms_to_grow_by(headroom).unwrap_or(0));
@@ -66,7 +67,8 @@ pub(super) async fn disk_full_at(
         admin.reads().shards_of_stream(stream).into_iter().filter_map(|shard| placement.shard(shard));
     let (nodes, replicas) = (statuses.len(), shards.map(|row| row.members.len()).max().unwrap_or(1));
     let per_node = |bytes: u64| bytes / nodes.max(1) as u64 * replicas.min(nodes) as u64;
-    let usage = RetentionUsage { bytes: per_node(usage.bytes), max_bytes: usage.max_bytes.map(per_node), ..usage };
+    let usage =
+        RetentionUsage { bytes: per_node(usage.bytes), max_bytes: usage.max_bytes.map(per_node), ..usage };
     let disks = statuses.into_iter().filter_map(|status| status?.usage);
     let full_in_ms = disks.filter_map(|disk| usage.ms_until_full(&disk)).min()?;
     Some(now.0.saturating_add(full_in_ms))
@@ -111,7 +113,8 @@ mod tests {
 
     #[test]
     fn new_stream_uses_only_disk_forecast() {
-        let new_stream = |max_days: u64| RetentionUsage { max_age_ms: Some(max_days * DAY), ..RetentionUsage::default() };
+        let new_stream =
+            |max_days: u64| RetentionUsage { max_age_ms: Some(max_days * DAY), ..RetentionUsage::default() };
         assert_eq!(new_stream(7).ms_until_full(&disk(20, None)), None);
         assert_eq!(new_stream(7).ms_until_full(&disk(20, Some(3))), Some(3 * DAY));
         assert_eq!(new_stream(2).ms_until_full(&disk(20, Some(3))), None);

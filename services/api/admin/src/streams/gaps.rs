@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use meridian_region::{GapCause, Gap, GapStatus};
+use meridian_region::{Gap, GapCause, GapStatus};
 use meridian_types::StreamId;
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::MissedTickBehavior;
@@ -92,10 +92,9 @@ impl Admin {
 
     /// Sets the gauge of missing events that readers cannot get from any other region.
     pub(crate) fn update_gap_metrics(&self) {
-        let missed =
-            self.reads().active_gaps().into_iter().filter(|(gap, status)| {
-                *status == GapStatus::Missed && self.gap_holders().regions_for(gap).is_empty()
-            });
+        let missed = self.reads().active_gaps().into_iter().filter(|(gap, status)| {
+            *status == GapStatus::Missed && self.gap_holders().regions_for(gap).is_empty()
+        });
         let events: u64 = missed.map(|(gap, _)| gap.events()).sum();
         let label = RegionLabel { region: self.local_node().region.to_string() };
         self.metrics().gap_events.get_or_create(&label).set(i64::try_from(events).unwrap_or(i64::MAX));

@@ -3,8 +3,8 @@
 //! This module never touches stored events. Each region drops events according to the catalog.
 
 pub mod deletions;
-pub mod gaps;
 mod disk_forecast;
+pub mod gaps;
 pub(crate) mod retention;
 pub(crate) mod settings;
 mod stream_message;

@@ -64,7 +64,9 @@ impl TimeSearch {
     /// Narrows the range, given the batch at or after `offset`. `position` is `None` if there is no such batch.
     fn narrow(&mut self, offset: Offset, position: Option<BatchPosition>, time: Timestamp) {
         match position {
-            Some(position) if position.received_at < time => self.low = position.next.max(Offset(offset.0 + 1)),
+            Some(position) if position.received_at < time => {
+                self.low = position.next.max(Offset(offset.0 + 1))
+            }
             Some(position) => self.high = position.base.min(offset),
             None => self.high = offset,
         }
@@ -88,7 +90,9 @@ impl Admin {
             Ok((self.reads().peers().read_lane(node, lane, offset, 1).await?, BTreeSet::new()))
         };
         let read = self.reads().gather_all([shard], read_local, read_remote).await?.pop();
-        Ok(read.and_then(|(batches, _)| batches.iter().find(|batch| batch.events > 0).map(BatchPosition::from_batch)))
+        Ok(read.and_then(|(batches, _)| {
+            batches.iter().find(|batch| batch.events > 0).map(BatchPosition::from_batch)
+        }))
     }
 
     /// Returns the lane's first offset received at or after `time`.
@@ -166,7 +170,8 @@ impl Admin {
         let (_, row) = self.gateway().stream(request.stream.as_ref()).await?;
         let (state, now) = (self.catalog().state(), self.clock().now());
         let policy = state.retention_policy(row.id, self.host().local_origin().region);
-        let (ms, bytes) = (policy.max_age.and_then(|age| u64::try_from(age.as_millis()).ok()), policy.max_bytes);
+        let (ms, bytes) =
+            (policy.max_age.and_then(|age| u64::try_from(age.as_millis()).ok()), policy.max_bytes);
         let mut bounds = RetentionBounds::new(ms, bytes, policy.trimmed, now);
         // An explicit trim does not wait for other regions to mirror the events.
         let is_held = self.host().reader().holds().max_bytes() > 0
@@ -175,13 +180,17 @@ impl Admin {
         match request.what_if {
             None => {}
             Some(WhatIf::Settings(settings)) => {
-                let (ms, bytes) = parse_settings(Some(settings), &state)?.retention_in(&self.local_node().region);
+                let (ms, bytes) =
+                    parse_settings(Some(settings), &state)?.retention_in(&self.local_node().region);
                 bounds = RetentionBounds::new(ms, bytes, bounds.trim_before, now);
                 limits = Some((ms, bytes));
             }
             Some(WhatIf::TrimmedBefore(bytes)) => {
                 limits = None;
-                bounds = RetentionBounds { trim_before: Some(parse_cursor(&row, &bytes)?), ..RetentionBounds::default() };
+                bounds = RetentionBounds {
+                    trim_before: Some(parse_cursor(&row, &bytes)?),
+                    ..RetentionBounds::default()
+                };
             }
             Some(WhatIf::ReceivedBeforeMs(time)) if time > now.0 => {
                 let message =
@@ -190,7 +199,8 @@ impl Admin {
             }
             Some(WhatIf::ReceivedBeforeMs(time)) => {
                 limits = None;
-                bounds = RetentionBounds { expire_before: Some(Timestamp(time)), ..RetentionBounds::default() };
+                bounds =
+                    RetentionBounds { expire_before: Some(Timestamp(time)), ..RetentionBounds::default() };
             }
         }
         let extents = self.reads().extents(row.id, self.reads().shards_of_stream(&row), None).await?;
@@ -210,25 +220,27 @@ impl Admin {
             }
             None => None,
         };
-        let lanes = retained.into_iter().map(|LaneRetention { extent, oldest, new_start, newest_dropped }| {
-            let writer = state.region(extent.lane.origin.region);
-            let lagging = self.reads().shard_of(extent.lane).and_then(|shard| lagging.get(&shard));
-            let will_drop =
-                |first: Timestamp| newest_dropped.is_some_and(|last| first.0 <= last.0 + AGE_TOLERANCE_MS);
-            let lagging = lagging.into_iter().flatten().filter(|(_, first)| will_drop(*first));
-            let unread_by: Vec<String> = lagging.map(|(region, _)| region.clone()).collect();
-            v1::KeptLane {
-                lane: Some(extent.lane.into()),
-                origin_region: writer.map(|row| row.name.to_string()).unwrap_or_default(),
-                first: extent.start.0,
-                next: extent.end.0,
-                bytes: extent.bytes,
-                oldest_ms: oldest.map(|time| time.0),
-                kept_from: new_start.0,
-                is_held: is_held && !unread_by.is_empty(),
-                unread_by,
-            }
-        });
+        let lanes =
+            retained.into_iter().map(|LaneRetention { extent, oldest, new_start, newest_dropped }| {
+                let writer = state.region(extent.lane.origin.region);
+                let lagging = self.reads().shard_of(extent.lane).and_then(|shard| lagging.get(&shard));
+                let will_drop = |first: Timestamp| {
+                    newest_dropped.is_some_and(|last| first.0 <= last.0 + AGE_TOLERANCE_MS)
+                };
+                let lagging = lagging.into_iter().flatten().filter(|(_, first)| will_drop(*first));
+                let unread_by: Vec<String> = lagging.map(|(region, _)| region.clone()).collect();
+                v1::KeptLane {
+                    lane: Some(extent.lane.into()),
+                    origin_region: writer.map(|row| row.name.to_string()).unwrap_or_default(),
+                    first: extent.start.0,
+                    next: extent.end.0,
+                    bytes: extent.bytes,
+                    oldest_ms: oldest.map(|time| time.0),
+                    kept_from: new_start.0,
+                    is_held: is_held && !unread_by.is_empty(),
+                    unread_by,
+                }
+            });
         Ok(v1::GetRetentionResponse {
             stream_id: row.id.0,
             region: self.local_node().region.to_string(),
@@ -240,11 +252,21 @@ impl Admin {
         })
     }
 
-    async fn lane_retention(&self, extent: Extent, bounds: &RetentionBounds, now: Timestamp) -> Result<LaneRetention, ApiError> {
+    async fn lane_retention(
+        &self,
+        extent: Extent,
+        bounds: &RetentionBounds,
+        now: Timestamp,
+    ) -> Result<LaneRetention, ApiError> {
         let lane = extent.lane;
         let first = if extent.start < extent.end { self.batch_at(lane, extent.start).await? } else { None };
-        let trimmed = bounds.trim_before.as_ref().map_or(Offset::ZERO, |cursor| cursor.next(lane.origin, lane.partition));
-        let mut new_start = self.start_after_drop(extent, trimmed.max(start_for_size_limit(&extent, bounds.max_lane_bytes))).await?;
+        let trimmed = bounds
+            .trim_before
+            .as_ref()
+            .map_or(Offset::ZERO, |cursor| cursor.next(lane.origin, lane.partition));
+        let mut new_start = self
+            .start_after_drop(extent, trimmed.max(start_for_size_limit(&extent, bounds.max_lane_bytes)))
+            .await?;
         if let (Some(expired), Some(first)) = (bounds.expire_before, first)
             && first.received_at < expired
         {
@@ -268,8 +290,9 @@ impl Admin {
         now: Timestamp,
     ) -> Result<BTreeMap<ShardId, Vec<(String, Timestamp)>>, ApiError> {
         let home = self.host().local_origin();
-        let dropping =
-            retained.iter().filter(|retained| retained.new_start > retained.extent.start && retained.extent.lane.origin == home);
+        let dropping = retained.iter().filter(|retained| {
+            retained.new_start > retained.extent.start && retained.extent.lane.origin == home
+        });
         let shards: BTreeSet<ShardId> =
             dropping.filter_map(|retained| self.reads().shard_of(retained.extent.lane)).collect();
         let mut lagging = BTreeMap::new();
@@ -297,8 +320,17 @@ struct RetentionBounds {
 }
 
 impl RetentionBounds {
-    fn new(ms: Option<u64>, max_lane_bytes: Option<u64>, trim_before: Option<Cursor>, now: Timestamp) -> Self {
-        Self { expire_before: ms.and_then(|ms| now.0.checked_sub(ms)).map(Timestamp), max_lane_bytes, trim_before }
+    fn new(
+        ms: Option<u64>,
+        max_lane_bytes: Option<u64>,
+        trim_before: Option<Cursor>,
+        now: Timestamp,
+    ) -> Self {
+        Self {
+            expire_before: ms.and_then(|ms| now.0.checked_sub(ms)).map(Timestamp),
+            max_lane_bytes,
+            trim_before,
+        }
     }
 }
 
@@ -335,7 +367,14 @@ mod tests {
 
     fn extent(start: u64, end: u64, bytes: u64) -> Extent {
         let lane = Lane { stream: StreamId(1), partition: Partition(0), origin: Origin::first(RegionId(1)) };
-        Extent { lane, start: Offset(start), end: Offset(end), bytes, time_offset: Offset(end), stable: Offset(end) }
+        Extent {
+            lane,
+            start: Offset(start),
+            end: Offset(end),
+            bytes,
+            time_offset: Offset(end),
+            stable: Offset(end),
+        }
     }
 
     /// Builds consecutive batches, starting at offset 10, from `(event count, receive time)` pairs.
@@ -356,11 +395,16 @@ mod tests {
         for time in 0..15 {
             for start in [10, 12, 18, 119] {
                 let remaining = || batches.iter().filter(|batch| batch.next > Offset(start));
-                let expected = remaining().find(|batch| batch.received_at.0 >= time).map_or(end, |batch| batch.base);
+                let expected =
+                    remaining().find(|batch| batch.received_at.0 >= time).map_or(end, |batch| batch.base);
                 let mut search = TimeSearch { low: Offset(start), high: end };
                 let mut probes = 0;
                 while let Some(offset) = search.next_probe() {
-                    search.narrow(offset, remaining().find(|batch| batch.next > offset).copied(), Timestamp(time));
+                    search.narrow(
+                        offset,
+                        remaining().find(|batch| batch.next > offset).copied(),
+                        Timestamp(time),
+                    );
                     probes += 1;
                 }
                 assert_eq!(search.low, expected.max(Offset(start)), "{time} from {start}");

@@ -152,9 +152,15 @@ mod tests {
         }
         assert!(check(Some(60_000), Some(1), &[("eu", Some(u64::MAX))]).unwrap().has_retention());
         assert!(!check(None, None, &[]).unwrap().has_retention());
-        let with_min_regions = |min_regions| v1::StreamSettings { partitions: 1, min_regions, ..Default::default() };
+        let with_min_regions =
+            |min_regions| v1::StreamSettings { partitions: 1, min_regions, ..Default::default() };
         assert_eq!(validate(Some(with_min_regions(1)), &[&eu]).unwrap().min_regions, 1);
-        assert!(validate(Some(with_min_regions(2)), &[&eu]).unwrap_err().message.contains("number of regions (eu)"));
+        assert!(
+            validate(Some(with_min_regions(2)), &[&eu])
+                .unwrap_err()
+                .message
+                .contains("number of regions (eu)")
+        );
     }
 
     #[test]

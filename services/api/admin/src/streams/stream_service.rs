@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status};
 use super::stream_message::stream_to_wire;
 use crate::admin::Admin;
 use crate::streams::settings::parse_settings;
-use meridian_gateway::catalog_changes::{PROPOSE_TIMEOUT, DEFAULT_PROPAGATION_TIMEOUT};
+use meridian_gateway::catalog_changes::{DEFAULT_PROPAGATION_TIMEOUT, PROPOSE_TIMEOUT};
 use meridian_groups::protection::check_no_protected_groups;
 use meridian_transport::pages::PageBudget;
 
@@ -26,7 +26,8 @@ const MAX_PAGE_SIZE: u32 = 1000;
 /// Returns the deadline for other nodes' confirmations, given the call's timeout.
 fn propagation_deadline(timeout_ms: u64) -> Instant {
     let requested = Duration::from_millis(timeout_ms) * 4 / 5;
-    Instant::now() + if timeout_ms == 0 { DEFAULT_PROPAGATION_TIMEOUT } else { requested.min(MAX_PROPAGATION_WAIT) }
+    Instant::now()
+        + if timeout_ms == 0 { DEFAULT_PROPAGATION_TIMEOUT } else { requested.min(MAX_PROPAGATION_WAIT) }
 }
 
 /// Implements StreamService.
@@ -43,7 +44,10 @@ impl StreamApi {
     }
 
     /// Validates the settings and raises the cluster's feature level if they require it.
-    async fn prepare_settings(&self, requested: Option<v1::StreamSettings>) -> Result<StreamSettings, ApiError> {
+    async fn prepare_settings(
+        &self,
+        requested: Option<v1::StreamSettings>,
+    ) -> Result<StreamSettings, ApiError> {
         let settings = parse_settings(requested, &self.0.catalog().state())?;
         if settings.required_level() > FeatureLevel::Initial {
             self.0.gateway().raise_feature_level(settings.required_level()).await?;
@@ -59,7 +63,8 @@ impl StreamApi {
         let deadline = propagation_deadline(request.timeout_ms);
         let settings = self.prepare_settings(request.settings).await?;
         let change = Change::CreateStream(CreateStream { tenant: principal.tenant, name, settings });
-        let (outcome, unconfirmed) = self.0.gateway().commit_change_with_limits(change, PROPOSE_TIMEOUT, deadline).await?;
+        let (outcome, unconfirmed) =
+            self.0.gateway().commit_change_with_limits(change, PROPOSE_TIMEOUT, deadline).await?;
         match outcome {
             Outcome::StreamCreated { stream, created } => {
                 let stream = Some(stream_to_wire(principal.tenant_name.as_str(), &stream));
@@ -99,8 +104,11 @@ impl StreamApi {
         Box::pin(check_no_protected_groups(self.0.groups(), &row)).await?;
         self.0.enable_deletion_tracking().await;
         let ends = self.0.ends_before_deletion(&row).await;
-        let (outcome, unconfirmed) =
-            self.0.gateway().commit_change_with_limits(Change::DeleteStream(row.id), PROPOSE_TIMEOUT, deadline).await?;
+        let (outcome, unconfirmed) = self
+            .0
+            .gateway()
+            .commit_change_with_limits(Change::DeleteStream(row.id), PROPOSE_TIMEOUT, deadline)
+            .await?;
         match outcome {
             Outcome::StreamDeleted(stream) => {
                 let unconfirmed_nodes = self.nodes_to_wire(&unconfirmed);
@@ -122,7 +130,8 @@ impl StreamApi {
                 )
             })?),
         };
-        let size = if request.page_size == 0 { MAX_PAGE_SIZE } else { request.page_size.min(MAX_PAGE_SIZE) } as usize;
+        let size = if request.page_size == 0 { MAX_PAGE_SIZE } else { request.page_size.min(MAX_PAGE_SIZE) }
+            as usize;
         let state = self.0.catalog().state();
         let tenant = &principal.tenant_name;
         let sees_all = self.0.gateway().can_see(&Resource::Tenant(tenant.clone()));

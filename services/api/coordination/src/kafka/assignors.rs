@@ -96,14 +96,23 @@ fn range(members: usize, topics: &BTreeMap<Uuid, SubscribedTopic>) -> Vec<BTreeS
     assignments
 }
 
-fn uniform(members: &[Subscriber<'_>], topics: &BTreeMap<Uuid, SubscribedTopic>) -> Vec<BTreeSet<TopicPartition>> {
+fn uniform(
+    members: &[Subscriber<'_>],
+    topics: &BTreeMap<Uuid, SubscribedTopic>,
+) -> Vec<BTreeSet<TopicPartition>> {
     let all = topics.iter().flat_map(|(&topic, info)| {
         (0..info.partitions).map(move |partition| TopicPartition { topic, partition })
     });
     let mut unassigned: BTreeSet<TopicPartition> = all.collect();
     let retain_previous = |member: &Subscriber<'_>| {
         let is_subscribed = |previous: &&TopicPartition| member.topics.contains_key(&previous.topic);
-        member.previous.iter().filter(is_subscribed).filter(|previous| unassigned.remove(*previous)).copied().collect()
+        member
+            .previous
+            .iter()
+            .filter(is_subscribed)
+            .filter(|previous| unassigned.remove(*previous))
+            .copied()
+            .collect()
     };
     let mut assignments: Vec<BTreeSet<TopicPartition>> = members.iter().map(retain_previous).collect();
     for partition in unassigned {
@@ -123,14 +132,17 @@ fn next_move(
     topics: &BTreeMap<Uuid, SubscribedTopic>,
     assignments: &[BTreeSet<TopicPartition>],
 ) -> Option<(usize, usize, TopicPartition)> {
-    let least_loaded: Vec<(Uuid, usize)> = topics.iter().map(|(id, topic)| (*id, topic.least_loaded(assignments))).collect();
+    let least_loaded: Vec<(Uuid, usize)> =
+        topics.iter().map(|(id, topic)| (*id, topic.least_loaded(assignments))).collect();
     let mut by_load: Vec<usize> = (0..assignments.len()).collect();
     by_load.sort_by_key(|member| Reverse(assignments[*member].len()));
     by_load.into_iter().find_map(|from| {
-        let moves = least_loaded.iter().filter(|(_, to)| assignments[*to].len() + 1 < assignments[from].len());
+        let moves =
+            least_loaded.iter().filter(|(_, to)| assignments[*to].len() + 1 < assignments[from].len());
         let moves = moves.filter_map(|&(topic, to)| {
             let first = TopicPartition { topic, partition: 0 };
-            let partition = assignments[from].range(first..).next().filter(|candidate| candidate.topic == topic)?;
+            let partition =
+                assignments[from].range(first..).next().filter(|candidate| candidate.topic == topic)?;
             Some((from, to, *partition))
         });
         moves.min_by_key(|(_, to, _)| assignments[*to].len())

@@ -13,7 +13,7 @@ use kafka_protocol::ResponseError;
 use meridian_wire::v1;
 use v1::stored_classic_group::Phase as StoredPhase;
 
-use super::{MEMBER_OVERHEAD_BYTES, MAX_MEMBERS};
+use super::{MAX_MEMBERS, MEMBER_OVERHEAD_BYTES};
 use crate::queue_settings::millis;
 
 /// How long a new group waits for further members, so that instances of a service that start together join one
@@ -228,8 +228,9 @@ impl<W> ClassicGroup<W> {
             Phase::Syncing { since } | Phase::Stable { since } => now >= since + self.rebalance_timeout(),
             Phase::Empty | Phase::Joining { .. } => false,
         };
-        let is_expired =
-            |member: &Member<W>| member.session_deadline().is_some_and(|end| now >= end) || is_late && !member.has_synced;
+        let is_expired = |member: &Member<W>| {
+            member.session_deadline().is_some_and(|end| now >= end) || is_late && !member.has_synced
+        };
         let expired: Vec<Arc<str>> =
             self.members.iter().filter(|(_, member)| is_expired(member)).map(|(id, _)| id.clone()).collect();
         for id in expired {
@@ -242,8 +243,10 @@ impl<W> ClassicGroup<W> {
     /// Returns when [`ClassicGroup::tick`] must next be called.
     pub fn next_deadline(&self, now: Instant) -> Option<Instant> {
         let sessions = self.members.values().filter_map(Member::session_deadline);
-        let pending =
-            self.pending.values().flat_map(|pending| [pending.since + PENDING_MEMBER_WAIT, pending.expires_at]);
+        let pending = self
+            .pending
+            .values()
+            .flat_map(|pending| [pending.since + PENDING_MEMBER_WAIT, pending.expires_at]);
         let phase = match self.phase {
             Phase::Empty => None,
             Phase::Joining { since, not_before } => Some([not_before, since + self.rebalance_timeout()]),
@@ -258,7 +261,12 @@ impl<W> ClassicGroup<W> {
     ///
     /// # Errors
     /// Returns the Kafka error code for the client.
-    pub fn check_commit(&mut self, identity: &MemberIds, generation: i32, now: Instant) -> Result<(), ResponseError> {
+    pub fn check_commit(
+        &mut self,
+        identity: &MemberIds,
+        generation: i32,
+        now: Instant,
+    ) -> Result<(), ResponseError> {
         if generation < 0 && self.members.is_empty() {
             return Ok(());
         }
@@ -314,7 +322,9 @@ impl<W> ClassicGroup<W> {
     pub fn bytes(&self) -> usize {
         let member_bytes = |member: &Member<W>| {
             let protocols = member.profile.protocols.iter();
-            MEMBER_OVERHEAD_BYTES + member.assignment.len() + protocols.map(|supported| supported.metadata.len()).sum::<usize>()
+            MEMBER_OVERHEAD_BYTES
+                + member.assignment.len()
+                + protocols.map(|supported| supported.metadata.len()).sum::<usize>()
         };
         self.members.values().map(member_bytes).sum::<usize>() + self.pending.len() * MEMBER_OVERHEAD_BYTES
     }
@@ -328,7 +338,9 @@ impl<W> ClassicGroup<W> {
     fn member(&mut self, identity: &MemberIds) -> Result<&mut Member<W>, ResponseError> {
         if let Some(instance) = &identity.instance {
             match self.static_member_id(instance) {
-                Some(static_id) if *static_id != identity.member => return Err(ResponseError::FencedInstanceId),
+                Some(static_id) if *static_id != identity.member => {
+                    return Err(ResponseError::FencedInstanceId);
+                }
                 Some(_) => {}
                 None => return Err(ResponseError::UnknownMemberId),
             }
@@ -347,7 +359,8 @@ impl<W> ClassicGroup<W> {
     }
 
     fn join(&mut self, join: JoinRequest, waiter: W, now: Instant) {
-        let static_id = join.identity.instance.as_deref().and_then(|instance| self.static_member_id(instance)).cloned();
+        let static_id =
+            join.identity.instance.as_deref().and_then(|instance| self.static_member_id(instance)).cloned();
         let id = join.identity.member.clone();
         let member_id = if id.is_empty() { static_id.clone() } else { Some(id.clone()) };
         if !self.is_compatible(&join, member_id.as_ref()) {
@@ -424,8 +437,12 @@ impl<W> ClassicGroup<W> {
             return self.responses.push((waiter, GroupResponse::Rejected(ResponseError::UnknownMemberId)));
         };
         let waiters = old.join_waiter.into_iter().chain(old.sync_waiter);
-        self.responses.extend(waiters.map(|waiter| (waiter, GroupResponse::Rejected(ResponseError::FencedInstanceId))));
-        self.members.insert(id.clone(), Member { profile, last_seen: now, join_waiter: None, sync_waiter: None, ..old });
+        self.responses
+            .extend(waiters.map(|waiter| (waiter, GroupResponse::Rejected(ResponseError::FencedInstanceId))));
+        self.members.insert(
+            id.clone(),
+            Member { profile, last_seen: now, join_waiter: None, sync_waiter: None, ..old },
+        );
         if *leader == *old_id {
             self.leader = id.clone();
         }
@@ -453,7 +470,9 @@ impl<W> ClassicGroup<W> {
         [protocol_type, protocol]: &[Option<Arc<str>>; 2],
     ) -> Result<(), ResponseError> {
         self.member(identity)?;
-        let differs = |claimed: &Option<Arc<str>>, actual: &Arc<str>| claimed.as_ref().is_some_and(|claimed| claimed != actual);
+        let differs = |claimed: &Option<Arc<str>>, actual: &Arc<str>| {
+            claimed.as_ref().is_some_and(|claimed| claimed != actual)
+        };
         if generation != self.generation {
             return Err(ResponseError::IllegalGeneration);
         }
@@ -471,7 +490,8 @@ impl<W> ClassicGroup<W> {
         if let Some(member) = self.members.get_mut(id) {
             (member.last_seen, member.has_synced) = (now, true);
             if let Some(old_waiter) = member.sync_waiter.replace(waiter) {
-                self.responses.push((old_waiter, GroupResponse::Rejected(ResponseError::RebalanceInProgress)));
+                self.responses
+                    .push((old_waiter, GroupResponse::Rejected(ResponseError::RebalanceInProgress)));
             }
         }
         if let Phase::Syncing { since } = self.phase
@@ -491,11 +511,19 @@ impl<W> ClassicGroup<W> {
             let Some(waiter) = member.sync_waiter.take() else { continue };
             member.last_seen = now;
             let (protocol_type, protocol) = (self.protocol_type.clone(), self.protocol.clone());
-            self.responses.push((waiter, GroupResponse::Synced { protocol_type, protocol, assignment: member.assignment.clone() }));
+            self.responses.push((
+                waiter,
+                GroupResponse::Synced { protocol_type, protocol, assignment: member.assignment.clone() },
+            ));
         }
     }
 
-    fn heartbeat(&mut self, identity: &MemberIds, generation: i32, now: Instant) -> Result<(), ResponseError> {
+    fn heartbeat(
+        &mut self,
+        identity: &MemberIds,
+        generation: i32,
+        now: Instant,
+    ) -> Result<(), ResponseError> {
         let (phase, current) = (self.phase, self.generation);
         let member = self.member(identity)?;
         if generation != current {
@@ -522,7 +550,8 @@ impl<W> ClassicGroup<W> {
     fn remove(&mut self, id: &str, now: Instant) {
         let Some(member) = self.members.remove(id) else { return };
         let waiters = member.join_waiter.into_iter().chain(member.sync_waiter);
-        self.responses.extend(waiters.map(|waiter| (waiter, GroupResponse::Rejected(ResponseError::UnknownMemberId))));
+        self.responses
+            .extend(waiters.map(|waiter| (waiter, GroupResponse::Rejected(ResponseError::UnknownMemberId))));
         self.rebalance(now);
     }
 
@@ -558,7 +587,8 @@ impl<W> ClassicGroup<W> {
             return;
         }
         let has_joined = |member: &Member<W>| member.join_waiter.is_some();
-        let Some(first) = self.members.iter().find(|(_, member)| has_joined(member)).map(|(id, _)| id.clone())
+        let Some(first) =
+            self.members.iter().find(|(_, member)| has_joined(member)).map(|(id, _)| id.clone())
         else {
             self.phase = Phase::Joining { since: now, not_before: now };
             return;
@@ -577,7 +607,8 @@ impl<W> ClassicGroup<W> {
         for joined in results {
             let Some(member) = self.members.get_mut(&joined.member) else { continue };
             member.last_seen = now;
-            self.responses.extend(member.join_waiter.take().map(|waiter| (waiter, GroupResponse::JoinResult(joined))));
+            self.responses
+                .extend(member.join_waiter.take().map(|waiter| (waiter, GroupResponse::JoinResult(joined))));
         }
     }
 

@@ -58,7 +58,15 @@ impl Fixture {
     fn sync(&mut self, member: &'static str, generation: i32, assignments: &[&str]) -> Option<GroupResponse> {
         let share = |member_id: &&str| ((*member_id).into(), Bytes::copy_from_slice(member_id.as_bytes()));
         let assignments = assignments.iter().map(share).collect();
-        self.send(member, GroupRequest::Sync { identity: identity(member, None), generation, protocols: [None, None], assignments })
+        self.send(
+            member,
+            GroupRequest::Sync {
+                identity: identity(member, None),
+                generation,
+                protocols: [None, None],
+                assignments,
+            },
+        )
     }
 
     fn heartbeat(&mut self, member: &'static str, generation: i32) -> Option<GroupResponse> {
@@ -125,7 +133,10 @@ fn stable_group_survives_failover_until_a_session_expires() {
     // Longer than the rebalance timeout.
     for _ in 0..6 {
         rig.advance(SESSION_TIMEOUT / 2);
-        assert_eq!([rig.heartbeat("a", 1), rig.heartbeat("b", 1)], [Some(GroupResponse::Done), Some(GroupResponse::Done)]);
+        assert_eq!(
+            [rig.heartbeat("a", 1), rig.heartbeat("b", 1)],
+            [Some(GroupResponse::Done), Some(GroupResponse::Done)]
+        );
     }
     assert_eq!(rig.check_commit("b", 1), Ok(()));
     assert_eq!(&rig.group.members()["b"].assignment[..], b"b");
@@ -144,7 +155,10 @@ fn rebalance_continues_after_failover() {
     rig.fail_over();
     assert_eq!(rig.heartbeat("b", 1), rejected(ResponseError::RebalanceInProgress));
     assert_eq!(rig.join("a", &["range"]), None);
-    assert!(matches!(rig.join("b", &["range"]), Some(GroupResponse::JoinResult(JoinResult { generation: 2, .. }))));
+    assert!(matches!(
+        rig.join("b", &["range"]),
+        Some(GroupResponse::JoinResult(JoinResult { generation: 2, .. }))
+    ));
     rig.fail_over();
     assert_eq!(rig.check_commit("b", 2), Err(ResponseError::RebalanceInProgress));
     assert!(matches!(rig.sync("a", 2, &["a", "b"]), Some(GroupResponse::Synced { .. })));
@@ -160,7 +174,10 @@ fn static_member_keeps_its_generation_after_failover() {
     rig.sync("a", 1, &["a"]);
     rig.fail_over();
     let joined = rig.send("b", start("b"));
-    assert!(matches!(joined, Some(GroupResponse::JoinResult(JoinResult { generation: 1, skip_assignment: true, .. }))));
+    assert!(matches!(
+        joined,
+        Some(GroupResponse::JoinResult(JoinResult { generation: 1, skip_assignment: true, .. }))
+    ));
     assert_eq!(&rig.group.members()["b"].assignment[..], b"a");
 }
 
@@ -185,7 +202,10 @@ fn concurrent_joins_share_generation_and_get_leader_assignment() {
     assert_eq!(fixture.check_commit("b", 1), Err(ResponseError::RebalanceInProgress));
     assert_eq!(fixture.sync("a", 1, &["a", "b"]), Some(sync_response("a")));
     assert_eq!(fixture.responses.remove("b"), Some(sync_response("b")));
-    assert_eq!((fixture.heartbeat("b", 1), fixture.check_commit("b", 1)), (Some(GroupResponse::Done), Ok(())));
+    assert_eq!(
+        (fixture.heartbeat("b", 1), fixture.check_commit("b", 1)),
+        (Some(GroupResponse::Done), Ok(()))
+    );
     assert_eq!(fixture.sync("b", 1, &[]), Some(sync_response("b")), "the first answer may have been lost");
 }
 
@@ -193,8 +213,14 @@ fn concurrent_joins_share_generation_and_get_leader_assignment() {
 fn returns_member_id_before_first_join() {
     let mut fixture = Fixture::new();
     let first = JoinRequest { needs_id: true, ..join(identity("", None), "a", &["range"]) };
-    assert_eq!(fixture.send("a", GroupRequest::JoinRequest(first)), Some(GroupResponse::MemberIdRequired("a".into())));
-    assert_eq!(fixture.send("a", GroupRequest::JoinRequest(join(identity("a", None), "x", &["range"]))), None);
+    assert_eq!(
+        fixture.send("a", GroupRequest::JoinRequest(first)),
+        Some(GroupResponse::MemberIdRequired("a".into()))
+    );
+    assert_eq!(
+        fixture.send("a", GroupRequest::JoinRequest(join(identity("a", None), "x", &["range"]))),
+        None
+    );
     fixture.advance(INITIAL_REBALANCE_DELAY);
     assert_eq!(&*fixture.take_join_response("a").member, "a");
     let unknown = fixture.send("b", GroupRequest::JoinRequest(join(identity("b", None), "x", &["range"])));
@@ -208,7 +234,10 @@ fn join_triggers_rebalance_and_old_generation_commits_until_it_ends() {
     assert_eq!(fixture.heartbeat("a", 1), rejected(ResponseError::RebalanceInProgress));
     assert_eq!(fixture.check_commit("a", 1), Ok(()));
     assert_eq!((fixture.join("a", &["range"]), fixture.join("b", &["range"]).is_some()), (None, true));
-    assert_eq!((fixture.take_join_response("a").generation, fixture.take_join_response("c").generation), (2, 2));
+    assert_eq!(
+        (fixture.take_join_response("a").generation, fixture.take_join_response("c").generation),
+        (2, 2)
+    );
     assert_eq!(fixture.check_commit("a", 1), Err(ResponseError::IllegalGeneration));
     assert_eq!(fixture.heartbeat("a", 1), rejected(ResponseError::IllegalGeneration));
 }
@@ -237,7 +266,11 @@ fn removes_member_after_session_timeout() {
     assert_eq!(fixture.join("a", &["range"]).map(|_| fixture.group.members().len()), Some(1));
     fixture.advance(SESSION_TIMEOUT + REBALANCE_TIMEOUT);
     assert!(fixture.group.is_unused());
-    assert_eq!((fixture.group.state(), fixture.check_commit("", -1)), ("Empty", Ok(())), "tools may commit now");
+    assert_eq!(
+        (fixture.group.state(), fixture.check_commit("", -1)),
+        ("Empty", Ok(())),
+        "tools may commit now"
+    );
 }
 
 #[test]
@@ -254,7 +287,9 @@ fn rebalances_without_leader_that_never_syncs() {
         fixture.heartbeat("a", 1);
     }
     assert_eq!(fixture.responses.remove("b"), rejected(ResponseError::RebalanceInProgress));
-    assert!(matches!(fixture.join("b", &["range"]), Some(GroupResponse::JoinResult(joined)) if &*joined.leader == "b"));
+    assert!(
+        matches!(fixture.join("b", &["range"]), Some(GroupResponse::JoinResult(joined)) if &*joined.leader == "b")
+    );
 }
 
 #[test]
@@ -273,10 +308,21 @@ fn static_member_restarts_without_rebalance() {
     assert_eq!(fixture.send("c", assignments("c")), None);
     fixture.sync("b", 2, &[]);
     fixture.sync("a", 2, &["a", "b", "c"]);
-    let Some(GroupResponse::JoinResult(rejoined)) = fixture.send("d", GroupRequest::JoinRequest(static_join("", "d"))) else { panic!("it waits") };
+    let Some(GroupResponse::JoinResult(rejoined)) =
+        fixture.send("d", GroupRequest::JoinRequest(static_join("", "d")))
+    else {
+        panic!("it waits")
+    };
     assert_eq!((rejoined.generation, &*rejoined.member, rejoined.skip_assignment), (2, "d", false));
-    assert_eq!(fixture.send("d", assignments("d")), Some(sync_response("c")), "it has what the one before it had");
-    assert_eq!((fixture.heartbeat("a", 2), fixture.heartbeat("b", 2)), (Some(GroupResponse::Done), Some(GroupResponse::Done)));
+    assert_eq!(
+        fixture.send("d", assignments("d")),
+        Some(sync_response("c")),
+        "it has what the one before it had"
+    );
+    assert_eq!(
+        (fixture.heartbeat("a", 2), fixture.heartbeat("b", 2)),
+        (Some(GroupResponse::Done), Some(GroupResponse::Done))
+    );
     let old = GroupRequest::Heartbeat { identity: identity("c", Some("pod-0")), generation: 2 };
     assert_eq!(fixture.send("c", old), rejected(ResponseError::FencedInstanceId));
 }
@@ -284,16 +330,36 @@ fn static_member_restarts_without_rebalance() {
 #[test]
 fn restarted_static_leader_skips_assignment() {
     let mut fixture = Fixture::new();
-    let static_join = |id: &str, can_skip_assignment| JoinRequest { can_skip_assignment, ..join(identity("", Some("pod-0")), id, &["range"]) };
+    let static_join = |id: &str, can_skip_assignment| JoinRequest {
+        can_skip_assignment,
+        ..join(identity("", Some("pod-0")), id, &["range"])
+    };
     fixture.send("a", GroupRequest::JoinRequest(static_join("a", true)));
     fixture.advance(INITIAL_REBALANCE_DELAY);
     let assignments = vec![("a".into(), Bytes::from_static(b"all"))];
-    let request = GroupRequest::Sync { identity: identity("a", Some("pod-0")), generation: 1, protocols: [None, None], assignments };
+    let request = GroupRequest::Sync {
+        identity: identity("a", Some("pod-0")),
+        generation: 1,
+        protocols: [None, None],
+        assignments,
+    };
     assert_eq!(fixture.send("a", request), Some(sync_response("all")));
-    let Some(GroupResponse::JoinResult(new)) = fixture.send("b", GroupRequest::JoinRequest(static_join("b", true))) else { panic!("it waits") };
+    let Some(GroupResponse::JoinResult(new)) =
+        fixture.send("b", GroupRequest::JoinRequest(static_join("b", true)))
+    else {
+        panic!("it waits")
+    };
     assert_eq!((&*new.leader, new.skip_assignment, new.members.len()), ("b", true, 1));
-    let Some(GroupResponse::JoinResult(old)) = fixture.send("c", GroupRequest::JoinRequest(static_join("c", false))) else { panic!("it waits") };
-    assert_eq!((&*old.leader, old.skip_assignment, old.members.len()), ("b", false, 0), "an older client would decide");
+    let Some(GroupResponse::JoinResult(old)) =
+        fixture.send("c", GroupRequest::JoinRequest(static_join("c", false)))
+    else {
+        panic!("it waits")
+    };
+    assert_eq!(
+        (&*old.leader, old.skip_assignment, old.members.len()),
+        ("b", false, 0),
+        "an older client would decide"
+    );
 }
 
 #[test]
@@ -303,8 +369,12 @@ fn selects_most_preferred_common_protocol() {
     fixture.join("b", &["range", "sticky"]);
     fixture.join("c", &["other", "range", "sticky"]);
     assert_eq!(fixture.join("d", &["other"]), rejected(ResponseError::InconsistentGroupProtocol));
-    let connect = JoinRequest { protocol_type: "connect".into(), ..join(identity("", None), "e", &["range"]) };
-    assert_eq!(fixture.send("e", GroupRequest::JoinRequest(connect)), rejected(ResponseError::InconsistentGroupProtocol));
+    let connect =
+        JoinRequest { protocol_type: "connect".into(), ..join(identity("", None), "e", &["range"]) };
+    assert_eq!(
+        fixture.send("e", GroupRequest::JoinRequest(connect)),
+        rejected(ResponseError::InconsistentGroupProtocol)
+    );
     fixture.advance(INITIAL_REBALANCE_DELAY);
     let a = fixture.take_join_response("a");
     assert_eq!((&*a.protocol, a.members[2].1.clone()), ("range", Bytes::from_static(b"range")));
@@ -346,7 +416,14 @@ impl Sim {
     fn new() -> Self {
         let (assignments, membership) = Default::default();
         let clients = vec![Client::default(); 4];
-        Self { group: ClassicGroup::new(0), clients, now: Instant::now(), last_id: 0, assignments, memberships: membership }
+        Self {
+            group: ClassicGroup::new(0),
+            clients,
+            now: Instant::now(),
+            last_id: 0,
+            assignments,
+            memberships: membership,
+        }
     }
 
     /// Returns a client's identity. Client 0 is a static member.
@@ -362,17 +439,29 @@ impl Sim {
                     (None, _) => {
                         self.last_id += 1;
                         let new_id = format!("{index}-{}", self.last_id);
-                        GroupRequest::JoinRequest(JoinRequest { needs_id: index % 2 == 1, ..join(member_identity, &new_id, &["range"]) })
+                        GroupRequest::JoinRequest(JoinRequest {
+                            needs_id: index % 2 == 1,
+                            ..join(member_identity, &new_id, &["range"])
+                        })
                     }
                     (Some(generation), None) => {
                         let count = client.members.len().max(1);
                         let share = |part: usize| {
-                            (0..6).filter(|partition| usize::from(*partition) % count == part).collect::<Vec<u8>>()
+                            (0..6)
+                                .filter(|partition| usize::from(*partition) % count == part)
+                                .collect::<Vec<u8>>()
                         };
                         let shares = (0..).zip(client.members).map(|(part, id)| (id, share(part).into()));
-                        GroupRequest::Sync { identity: member_identity, generation, protocols: [None, None], assignments: shares.collect() }
+                        GroupRequest::Sync {
+                            identity: member_identity,
+                            generation,
+                            protocols: [None, None],
+                            assignments: shares.collect(),
+                        }
                     }
-                    (Some(generation), Some(_)) => GroupRequest::Heartbeat { identity: member_identity, generation },
+                    (Some(generation), Some(_)) => {
+                        GroupRequest::Heartbeat { identity: member_identity, generation }
+                    }
                 };
                 self.send(index, request);
             }
@@ -399,7 +488,8 @@ impl Sim {
         let can_commit = |(id, generation): &&(Arc<str>, i32)| {
             self.group.clone().check_commit(&identity(id, None), *generation, self.now).is_ok()
         };
-        let generations: BTreeSet<i32> = self.memberships.iter().filter(can_commit).map(|membership| membership.1).collect();
+        let generations: BTreeSet<i32> =
+            self.memberships.iter().filter(can_commit).map(|membership| membership.1).collect();
         assert!(generations.len() <= 1, "members of generations {generations:?} commit");
     }
 
@@ -420,7 +510,8 @@ impl Sim {
             match response {
                 GroupResponse::JoinResult(joined) => {
                     let is_leader = joined.leader == joined.member && !joined.skip_assignment;
-                    let members = joined.members.into_iter().map(|(member_identity, _)| member_identity.member);
+                    let members =
+                        joined.members.into_iter().map(|(member_identity, _)| member_identity.member);
                     client.members = if is_leader { members.collect() } else { Vec::new() };
                     (client.id, client.generation) = (joined.member.clone(), Some(joined.generation));
                     self.memberships.insert((joined.member, joined.generation));

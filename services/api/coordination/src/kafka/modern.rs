@@ -17,7 +17,7 @@ use meridian_wire::v1;
 use uuid::Uuid;
 
 use super::assignors::{Assignor, Subscriber, TopicPartition};
-use super::{MEMBER_OVERHEAD_BYTES, MAX_MEMBERS};
+use super::{MAX_MEMBERS, MEMBER_OVERHEAD_BYTES};
 use crate::queue_settings::millis;
 
 /// A member is removed after this long without a heartbeat.
@@ -46,7 +46,8 @@ impl PatternMatch {
     /// Returns the approximate memory usage.
     pub fn bytes(&self) -> usize {
         const NAME_OVERHEAD_BYTES: usize = 32;
-        self.pattern.len() + self.topic_names.iter().map(|name| NAME_OVERHEAD_BYTES + name.len()).sum::<usize>()
+        self.pattern.len()
+            + self.topic_names.iter().map(|name| NAME_OVERHEAD_BYTES + name.len()).sum::<usize>()
     }
 }
 
@@ -135,7 +136,8 @@ impl Member {
     /// Returns the session deadline or the revocation deadline, whichever is earlier.
     fn expires_at(&self) -> Instant {
         let session_deadline = self.last_heartbeat + SESSION_TIMEOUT;
-        self.revoking_since.map_or(session_deadline, |since| session_deadline.min(since + self.rebalance_timeout))
+        self.revoking_since
+            .map_or(session_deadline, |since| session_deadline.min(since + self.rebalance_timeout))
     }
 
     /// The member's state without its timers. A heartbeat that leaves this unchanged needs no write.
@@ -152,7 +154,11 @@ impl Member {
             assignor: self.assignor.map_or("", Assignor::name).to_owned(),
             topic_names: strings(&self.topic_names),
             pattern: self.pattern_match.as_ref().map(|matched| matched.pattern.to_string()),
-            matched_names: self.pattern_match.as_ref().map(|matched| strings(&matched.topic_names)).unwrap_or_default(),
+            matched_names: self
+                .pattern_match
+                .as_ref()
+                .map(|matched| strings(&matched.topic_names))
+                .unwrap_or_default(),
             partition_counts: self.topics.iter().map(|(topic, count)| (topic.to_string(), *count)).collect(),
             target: encode_partitions(self.target.iter().map(|partition| (partition, &0))),
             assigned: encode_partitions(self.assigned.iter()),
@@ -171,7 +177,11 @@ impl Member {
             host: stored.host.into(),
             topic_names: stored.topic_names.into_iter().map(Arc::from).collect(),
             // Revision 0 makes the next heartbeat match the pattern again.
-            pattern_match: stored.pattern.map(|pattern| PatternMatch { pattern: pattern.into(), revision: 0, topic_names }),
+            pattern_match: stored.pattern.map(|pattern| PatternMatch {
+                pattern: pattern.into(),
+                revision: 0,
+                topic_names,
+            }),
             epoch: stored.epoch,
             target: decode_partitions(&stored.target).into_keys().collect(),
             assigned: decode_partitions(&stored.assigned),
@@ -257,19 +267,25 @@ impl ConsumerGroup {
     ///
     /// # Errors
     /// The Kafka error to return to the client.
-    pub fn handle_heartbeat(&mut self, heartbeat: Heartbeat, now: Instant) -> Result<HeartbeatResponse, ResponseError> {
+    pub fn handle_heartbeat(
+        &mut self,
+        heartbeat: Heartbeat,
+        now: Instant,
+    ) -> Result<HeartbeatResponse, ResponseError> {
         let is_join = heartbeat.epoch == 0;
         let is_new = if is_join { self.admit(&heartbeat, now)? } else { false };
         self.check_heartbeat(&heartbeat)?;
         let has_subscription = heartbeat.topic_names.is_some() || heartbeat.pattern_match.is_some();
-        let is_full = is_join || heartbeat.rebalance_timeout.is_some() && has_subscription && heartbeat.owned.is_some();
+        let is_full =
+            is_join || heartbeat.rebalance_timeout.is_some() && has_subscription && heartbeat.owned.is_some();
         let member = self.members.get_mut(&heartbeat.member).ok_or(ResponseError::UnknownMemberId)?;
         let is_full = is_full || heartbeat.epoch != member.epoch;
         let is_same_subscription = member.topics == heartbeat.topics;
         let assignor = heartbeat.assignor.or(member.assignor);
         let has_changed = is_new || !is_same_subscription || assignor != member.assignor;
         (member.topics, member.assignor, member.last_heartbeat) = (heartbeat.topics, assignor, now);
-        (member.client, member.host, member.pattern_match) = (heartbeat.client, heartbeat.host, heartbeat.pattern_match);
+        (member.client, member.host, member.pattern_match) =
+            (heartbeat.client, heartbeat.host, heartbeat.pattern_match);
         member.rack = heartbeat.rack.or(member.rack.take());
         member.topic_names = heartbeat.topic_names.unwrap_or_else(|| std::mem::take(&mut member.topic_names));
         member.rebalance_timeout = heartbeat.rebalance_timeout.unwrap_or(member.rebalance_timeout);
@@ -285,7 +301,8 @@ impl ConsumerGroup {
         let is_waiting = !is_reconciled && member.assigned.is_empty() && member.revoking.is_empty();
         Ok(HeartbeatResponse {
             epoch: member.epoch,
-            assignment: (is_full || assignment_changed || !is_reconciled).then(|| member.assigned.keys().copied().collect()),
+            assignment: (is_full || assignment_changed || !is_reconciled)
+                .then(|| member.assigned.keys().copied().collect()),
             heartbeat_interval: if is_waiting { FAST_HEARTBEAT_INTERVAL } else { HEARTBEAT_INTERVAL },
         })
     }
@@ -303,11 +320,17 @@ impl ConsumerGroup {
         // Admin tools identify a member by its instance id only.
         let matches_instance =
             |member: &Member| id.is_empty() && instance.is_some() && member.instance.as_ref() == instance;
-        let id = &self.members.iter().find(|(_, member)| matches_instance(member)).map_or(id, |(id, _)| id).clone();
+        let id = &self
+            .members
+            .iter()
+            .find(|(_, member)| matches_instance(member))
+            .map_or(id, |(id, _)| id)
+            .clone();
         self.check_instance(id, instance)?;
         let member = self.members.get_mut(id).ok_or(ResponseError::UnknownMemberId)?;
         if is_temporary && member.instance.is_some() {
-            (member.epoch, member.previous_epoch, member.revoking_since) = (STATIC_LEAVE_EPOCH, STATIC_LEAVE_EPOCH, None);
+            (member.epoch, member.previous_epoch, member.revoking_since) =
+                (STATIC_LEAVE_EPOCH, STATIC_LEAVE_EPOCH, None);
             member.revoking.clear();
         } else {
             self.members.remove(id);
@@ -385,7 +408,9 @@ impl ConsumerGroup {
     /// Returns Kafka's name for the group state.
     pub fn state(&self) -> &'static str {
         let is_current = |member: &Member| member.epoch == self.epoch && member.has_acknowledged();
-        let is_done = |member: &Member| member.is_reconciled() && (member.epoch == STATIC_LEAVE_EPOCH || is_current(member));
+        let is_done = |member: &Member| {
+            member.is_reconciled() && (member.epoch == STATIC_LEAVE_EPOCH || is_current(member))
+        };
         if self.members.is_empty() {
             "Empty"
         } else if self.members.values().all(is_done) {
@@ -404,7 +429,10 @@ impl ConsumerGroup {
                 + names
                 + member.pattern_match.as_ref().map_or(0, PatternMatch::bytes)
                 + PARTITION_BYTES
-                    * (member.assigned.len() + member.revoking.len() + member.target.len() + member.reported.len())
+                    * (member.assigned.len()
+                        + member.revoking.len()
+                        + member.target.len()
+                        + member.reported.len())
         };
         self.members.values().map(member_bytes).sum()
     }
@@ -412,7 +440,8 @@ impl ConsumerGroup {
     /// Adds a joining member, or resets a rejoining one. Returns whether the member is new, which requires a new
     /// assignment.
     fn admit(&mut self, heartbeat: &Heartbeat, now: Instant) -> Result<bool, ResponseError> {
-        let holder = heartbeat.instance.as_deref().and_then(|instance| self.find_static_member(instance)).cloned();
+        let holder =
+            heartbeat.instance.as_deref().and_then(|instance| self.find_static_member(instance)).cloned();
         let mut is_new = false;
         if let Some(holder) = holder.filter(|holder| *holder != heartbeat.member) {
             if self.members.get(&holder).is_some_and(|holder| holder.epoch != STATIC_LEAVE_EPOCH) {
@@ -473,9 +502,16 @@ impl ConsumerGroup {
         self.check_instance(&heartbeat.member, heartbeat.instance.as_ref())?;
         let member = self.members.get(&heartbeat.member).ok_or(ResponseError::UnknownMemberId)?;
         // The last response may have been lost.
-        let owned = |owned: &BTreeSet<TopicPartition>| owned.iter().all(|partition| member.assigned.contains_key(partition));
-        let missed_response = heartbeat.epoch == member.previous_epoch && heartbeat.owned.as_ref().is_some_and(owned);
-        if heartbeat.epoch == member.epoch || missed_response { Ok(()) } else { Err(ResponseError::FencedMemberEpoch) }
+        let owned = |owned: &BTreeSet<TopicPartition>| {
+            owned.iter().all(|partition| member.assigned.contains_key(partition))
+        };
+        let missed_response =
+            heartbeat.epoch == member.previous_epoch && heartbeat.owned.as_ref().is_some_and(owned);
+        if heartbeat.epoch == member.epoch || missed_response {
+            Ok(())
+        } else {
+            Err(ResponseError::FencedMemberEpoch)
+        }
     }
 
     /// Increments the group epoch and recomputes the target assignment.
@@ -511,16 +547,19 @@ impl ConsumerGroup {
         let free: Vec<TopicPartition> = candidate.filter(|candidate| is_free(candidate)).copied().collect();
         let Some(member) = self.members.get_mut(id) else { return false };
         let old_epoch = member.epoch;
-        let has_released =
-            |owned: &BTreeSet<TopicPartition>| !member.revoking.keys().any(|topic_partition| owned.contains(topic_partition));
+        let has_released = |owned: &BTreeSet<TopicPartition>| {
+            !member.revoking.keys().any(|topic_partition| owned.contains(topic_partition))
+        };
         if !member.revoking.is_empty() && owned.is_some_and(has_released) {
             member.revoking.clear();
             // The released partitions go to other members now, so commits with the old epoch must be rejected.
             (member.epoch, member.revoking_since) = (next_epoch(old_epoch), None);
         }
         let target = &member.target;
-        let revoked: Vec<_> = member.assigned.extract_if(.., |topic_partition, _| !target.contains(topic_partition)).collect();
-        let restored: Vec<_> = member.revoking.extract_if(.., |topic_partition, _| target.contains(topic_partition)).collect();
+        let revoked: Vec<_> =
+            member.assigned.extract_if(.., |topic_partition, _| !target.contains(topic_partition)).collect();
+        let restored: Vec<_> =
+            member.revoking.extract_if(.., |topic_partition, _| target.contains(topic_partition)).collect();
         let mut assignment_changed = !revoked.is_empty() || !restored.is_empty();
         member.revoking.extend(revoked);
         member.assigned.extend(restored);

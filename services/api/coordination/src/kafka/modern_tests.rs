@@ -41,24 +41,46 @@ const ONE_TOPIC: &[(u128, i32)] = &[(1, 4)];
 fn new_member_gets_partitions_only_after_release() {
     let (mut group, now) = (ConsumerGroup::new(0), Instant::now());
     let a = group.handle_heartbeat(heartbeat("a", 0, ONE_TOPIC), now).unwrap();
-    assert_eq!((a.epoch, partition_numbers(&a.assignment), a.heartbeat_interval), (1, vec![0, 1, 2, 3], HEARTBEAT_INTERVAL));
+    assert_eq!(
+        (a.epoch, partition_numbers(&a.assignment), a.heartbeat_interval),
+        (1, vec![0, 1, 2, 3], HEARTBEAT_INTERVAL)
+    );
     let b = group.handle_heartbeat(heartbeat("b", 0, ONE_TOPIC), now).unwrap();
-    assert_eq!((b.epoch, partition_numbers(&b.assignment), b.heartbeat_interval), (2, vec![], FAST_HEARTBEAT_INTERVAL));
+    assert_eq!(
+        (b.epoch, partition_numbers(&b.assignment), b.heartbeat_interval),
+        (2, vec![], FAST_HEARTBEAT_INTERVAL)
+    );
     let a = group.handle_heartbeat(heartbeat("a", 1, ONE_TOPIC), now).unwrap();
     assert_eq!((a.epoch, a.assignment.as_ref().map(BTreeSet::len)), (1, Some(2)), "it is to give up two");
-    let (retained, released): (Vec<i32>, Vec<i32>) = (0..4).partition(|partition| partition_numbers(&a.assignment).contains(partition));
+    let (retained, released): (Vec<i32>, Vec<i32>) =
+        (0..4).partition(|partition| partition_numbers(&a.assignment).contains(partition));
     let unreleased = Heartbeat { owned: Some(partitions_of(&[0, 1, 2, 3])), ..heartbeat("a", 1, ONE_TOPIC) };
     assert_eq!(group.handle_heartbeat(unreleased, now).unwrap().epoch, 1);
-    assert_eq!(partition_numbers(&group.handle_heartbeat(heartbeat("b", 2, ONE_TOPIC), now).unwrap().assignment), Vec::<i32>::new());
+    assert_eq!(
+        partition_numbers(&group.handle_heartbeat(heartbeat("b", 2, ONE_TOPIC), now).unwrap().assignment),
+        Vec::<i32>::new()
+    );
     let all = Vec::from_iter(partitions_of(&released));
     assert_eq!(group.check_commit("a", 1, &all, now), Ok(()), "it commits before it gives them up");
     let done = Heartbeat { owned: Some(partitions_of(&retained)), ..heartbeat("a", 1, ONE_TOPIC) };
     assert_eq!(group.handle_heartbeat(done, now).unwrap().epoch, 2);
-    assert_eq!(partition_numbers(&group.handle_heartbeat(heartbeat("b", 2, ONE_TOPIC), now).unwrap().assignment), released);
+    assert_eq!(
+        partition_numbers(&group.handle_heartbeat(heartbeat("b", 2, ONE_TOPIC), now).unwrap().assignment),
+        released
+    );
     assert_eq!(group.check_commit("a", 1, &all, now), Err(ResponseError::StaleMemberEpoch));
     let retained = Vec::from_iter(partitions_of(&retained));
-    assert_eq!(group.check_commit("a", 1, &retained, now), Ok(()), "this was on its way, and is its own still");
-    group.handle_heartbeat(Heartbeat { owned: Some(partitions_of(&released)), ..heartbeat("b", 2, ONE_TOPIC) }, now).unwrap();
+    assert_eq!(
+        group.check_commit("a", 1, &retained, now),
+        Ok(()),
+        "this was on its way, and is its own still"
+    );
+    group
+        .handle_heartbeat(
+            Heartbeat { owned: Some(partitions_of(&released)), ..heartbeat("b", 2, ONE_TOPIC) },
+            now,
+        )
+        .unwrap();
     assert_eq!((group.state(), group.check_fetch("b", 2), group.epoch()), ("Stable", Ok(()), 2));
 }
 
@@ -75,13 +97,23 @@ fn failover_at_any_step_changes_no_response() {
         assert_eq!(stored, group.to_stored());
         response
     };
-    let pattern_match =
-        Some(PatternMatch { pattern: "o.*".into(), revision: 7, topic_names: vec![Arc::<str>::from("orders")].into() });
-    let first = Heartbeat { instance: Some("pod".into()), assignor: Some(Assignor::Range), ..heartbeat("a", 0, ONE_TOPIC) };
+    let pattern_match = Some(PatternMatch {
+        pattern: "o.*".into(),
+        revision: 7,
+        topic_names: vec![Arc::<str>::from("orders")].into(),
+    });
+    let first = Heartbeat {
+        instance: Some("pod".into()),
+        assignor: Some(Assignor::Range),
+        ..heartbeat("a", 0, ONE_TOPIC)
+    };
     send(Heartbeat { pattern_match, ..first.clone() }).unwrap();
     send(heartbeat("b", 0, ONE_TOPIC)).unwrap();
     let kept = send(heartbeat("a", 1, ONE_TOPIC)).unwrap().assignment;
-    assert!(partition_numbers(&send(heartbeat("b", 2, ONE_TOPIC)).unwrap().assignment).is_empty(), "a has not released any yet");
+    assert!(
+        partition_numbers(&send(heartbeat("b", 2, ONE_TOPIC)).unwrap().assignment).is_empty(),
+        "a has not released any yet"
+    );
     // The second time, the member has missed the response.
     for _ in 0..2 {
         assert_eq!(send(Heartbeat { owned: kept.clone(), ..heartbeat("a", 1, ONE_TOPIC) }).unwrap().epoch, 2);
@@ -109,8 +141,19 @@ fn removes_member_that_ignores_revocation() {
     group.handle_heartbeat(heartbeat("a", 1, ONE_TOPIC), now).unwrap();
     assert_eq!(group.next_deadline(), Some(now + REBALANCE_TIMEOUT));
     group.tick(now + REBALANCE_TIMEOUT);
-    assert_eq!(group.handle_heartbeat(heartbeat("a", 1, ONE_TOPIC), now), Err(ResponseError::UnknownMemberId));
-    assert_eq!(partition_numbers(&group.handle_heartbeat(heartbeat("b", 2, ONE_TOPIC), now + REBALANCE_TIMEOUT).unwrap().assignment), [0, 1, 2, 3]);
+    assert_eq!(
+        group.handle_heartbeat(heartbeat("a", 1, ONE_TOPIC), now),
+        Err(ResponseError::UnknownMemberId)
+    );
+    assert_eq!(
+        partition_numbers(
+            &group
+                .handle_heartbeat(heartbeat("b", 2, ONE_TOPIC), now + REBALANCE_TIMEOUT)
+                .unwrap()
+                .assignment
+        ),
+        [0, 1, 2, 3]
+    );
     group.tick(now + REBALANCE_TIMEOUT + SESSION_TIMEOUT);
     assert_eq!((group.state(), group.check_commit("", -1, &[], now)), ("Empty", Ok(())));
 }
@@ -119,9 +162,15 @@ fn removes_member_that_ignores_revocation() {
 fn fences_wrong_epoch_unless_response_was_lost() {
     let (mut group, now) = (ConsumerGroup::new(0), Instant::now());
     group.handle_heartbeat(heartbeat("a", 0, ONE_TOPIC), now).unwrap();
-    assert_eq!(group.handle_heartbeat(heartbeat("a", 2, ONE_TOPIC), now), Err(ResponseError::FencedMemberEpoch));
+    assert_eq!(
+        group.handle_heartbeat(heartbeat("a", 2, ONE_TOPIC), now),
+        Err(ResponseError::FencedMemberEpoch)
+    );
     let more: &[(u128, i32)] = &[(1, 5)];
-    assert_eq!(partition_numbers(&group.handle_heartbeat(heartbeat("a", 1, more), now).unwrap().assignment), [0, 1, 2, 3, 4]);
+    assert_eq!(
+        partition_numbers(&group.handle_heartbeat(heartbeat("a", 1, more), now).unwrap().assignment),
+        [0, 1, 2, 3, 4]
+    );
     assert_eq!(group.handle_heartbeat(heartbeat("a", 1, more), now), Err(ResponseError::FencedMemberEpoch));
     let retry = Heartbeat { owned: Some(partitions_of(&[0, 1, 2, 3])), ..heartbeat("a", 1, more) };
     let response = group.handle_heartbeat(retry, now).unwrap();
@@ -136,8 +185,13 @@ fn repeats_assignment_until_acknowledged() {
     group.handle_heartbeat(heartbeat("a", 0, ONE_TOPIC), now).unwrap();
     group.handle_heartbeat(heartbeat("b", 0, ONE_TOPIC), now).unwrap();
     let revoked = group.handle_heartbeat(heartbeat("a", 1, ONE_TOPIC), now).unwrap();
-    assert_eq!(revoked.heartbeat_interval, HEARTBEAT_INTERVAL, "a member with partitions may have requests in flight");
-    group.handle_heartbeat(Heartbeat { owned: revoked.assignment, ..heartbeat("a", 1, ONE_TOPIC) }, now).unwrap();
+    assert_eq!(
+        revoked.heartbeat_interval, HEARTBEAT_INTERVAL,
+        "a member with partitions may have requests in flight"
+    );
+    group
+        .handle_heartbeat(Heartbeat { owned: revoked.assignment, ..heartbeat("a", 1, ONE_TOPIC) }, now)
+        .unwrap();
 
     // The heartbeat times out at the client. Its epoch is unchanged, so its next heartbeat is an ordinary one.
     let lost = group.handle_heartbeat(heartbeat("b", 2, ONE_TOPIC), now).unwrap();
@@ -145,7 +199,9 @@ fn repeats_assignment_until_acknowledged() {
     assert_eq!(group.handle_heartbeat(heartbeat("b", 2, ONE_TOPIC), now).unwrap(), lost);
     assert_eq!(group.state(), "Reconciling");
 
-    let acknowledged = group.handle_heartbeat(Heartbeat { owned: lost.assignment, ..heartbeat("b", 2, ONE_TOPIC) }, now).unwrap();
+    let acknowledged = group
+        .handle_heartbeat(Heartbeat { owned: lost.assignment, ..heartbeat("b", 2, ONE_TOPIC) }, now)
+        .unwrap();
     assert_eq!((acknowledged.assignment, group.state()), (None, "Stable"));
 }
 
@@ -155,15 +211,25 @@ fn static_member_keeps_assignment_across_restart() {
     let static_join = |id: &str| Heartbeat { instance: Some("pod-0".into()), ..heartbeat(id, 0, ONE_TOPIC) };
     group.handle_heartbeat(static_join("a"), now).unwrap();
     group.handle_heartbeat(heartbeat("b", 0, ONE_TOPIC), now).unwrap();
-    assert_eq!(group.handle_heartbeat(static_join("c"), now), Err(ResponseError::UnreleasedInstanceId), "a lives");
+    assert_eq!(
+        group.handle_heartbeat(static_join("c"), now),
+        Err(ResponseError::UnreleasedInstanceId),
+        "a lives"
+    );
     group.leave(&"a".into(), Some(&"pod-0".into()), true).unwrap();
     let epoch = group.epoch();
-    assert_eq!(partition_numbers(&group.handle_heartbeat(static_join("c"), now).unwrap().assignment).len(), 2);
+    assert_eq!(
+        partition_numbers(&group.handle_heartbeat(static_join("c"), now).unwrap().assignment).len(),
+        2
+    );
     assert_eq!((group.epoch(), group.members().len()), (epoch, 2), "nobody else notices");
     let old = Heartbeat { instance: Some("pod-0".into()), ..heartbeat("a", 1, ONE_TOPIC) };
     assert_eq!(group.handle_heartbeat(old, now), Err(ResponseError::FencedInstanceId));
     group.leave(&"c".into(), None, false).unwrap();
-    assert_eq!(partition_numbers(&group.handle_heartbeat(heartbeat("b", epoch, ONE_TOPIC), now).unwrap().assignment), [0, 1, 2, 3]);
+    assert_eq!(
+        partition_numbers(&group.handle_heartbeat(heartbeat("b", epoch, ONE_TOPIC), now).unwrap().assignment),
+        [0, 1, 2, 3]
+    );
 }
 
 /// A simulated client that follows the protocol.
@@ -260,9 +326,12 @@ impl Sim {
             client.owned.extend(&client.assigned);
         }
         client.ownership_changed |= client.owned != previous;
-        client.acquired_late.extend(client.owned.difference(&previous).filter(|new| client.disclaimed.contains(new)));
+        client
+            .acquired_late
+            .extend(client.owned.difference(&previous).filter(|new| client.disclaimed.contains(new)));
         client.acquired_late.retain(|late| client.owned.contains(late));
-        self.ownership_history.extend(client.owned.iter().map(|partition| (client.id.clone(), client.epoch, *partition)));
+        self.ownership_history
+            .extend(client.owned.iter().map(|partition| (client.id.clone(), client.epoch, *partition)));
     }
 
     fn apply(&mut self, action: Action) {
@@ -295,7 +364,11 @@ impl Sim {
             let member = self.group.members().get(&client.id);
             if member.is_some_and(|member| [member.epoch, member.previous_epoch].contains(&client.epoch)) {
                 for owned_partition in client.owned.difference(&client.acquired_late) {
-                    assert_eq!(owners.insert(*owned_partition, &client.id), None, "two have {owned_partition:?}");
+                    assert_eq!(
+                        owners.insert(*owned_partition, &client.id),
+                        None,
+                        "two have {owned_partition:?}"
+                    );
                 }
             }
         }
@@ -320,12 +393,27 @@ impl Sim {
 /// As in Kafka, a heartbeat does not distinguish "released" from "not acquired yet".
 #[test]
 fn member_that_acquires_partition_late_cannot_commit_and_is_fenced() {
-    use Action::{Heartbeat, ApplyAssignment, LoseResponse, Wait};
+    use Action::{ApplyAssignment, Heartbeat, LoseResponse, Wait};
     let mut sim = Sim::new();
     // Client 1 is assigned partitions but does not acquire them. Client 3 joins and is due to get some of them.
-    let setup = [Heartbeat(0), Heartbeat(1), Heartbeat(0), LoseResponse(0), Heartbeat(1), Wait(10_000), Heartbeat(1), Heartbeat(3)];
+    let setup = [
+        Heartbeat(0),
+        Heartbeat(1),
+        Heartbeat(0),
+        LoseResponse(0),
+        Heartbeat(1),
+        Wait(10_000),
+        Heartbeat(1),
+        Heartbeat(3),
+    ];
     // Client 1 misses the revocation, reports the partitions as not owned, and misses that response too.
-    for action in setup.into_iter().chain([LoseResponse(1), LoseResponse(1), Heartbeat(3), ApplyAssignment(1), ApplyAssignment(3)]) {
+    for action in setup.into_iter().chain([
+        LoseResponse(1),
+        LoseResponse(1),
+        Heartbeat(3),
+        ApplyAssignment(1),
+        ApplyAssignment(3),
+    ]) {
         sim.apply(action);
         sim.check_invariants();
     }
@@ -333,13 +421,18 @@ fn member_that_acquires_partition_late_cannot_commit_and_is_fenced() {
     let both: Vec<_> = late.owned.intersection(&next.owned).copied().collect();
     assert!(!both.is_empty(), "{late:?} {next:?}");
     for partition in &both {
-        let mut commit = |client: &Client| sim.group.check_commit(&client.id, client.epoch, &[*partition], sim.now);
+        let mut commit =
+            |client: &Client| sim.group.check_commit(&client.id, client.epoch, &[*partition], sim.now);
         assert_eq!((commit(&late), commit(&next)), (Err(ResponseError::StaleMemberEpoch), Ok(())));
     }
 
     sim.apply(Heartbeat(1));
     let late = &sim.clients[1];
-    assert_eq!((late.epoch, late.owned.len(), late.assigned.len()), (0, 0, 0), "it is fenced, and comes anew");
+    assert_eq!(
+        (late.epoch, late.owned.len(), late.assigned.len()),
+        (0, 0, 0),
+        "it is fenced, and comes anew"
+    );
     sim.check_invariants();
 }
 

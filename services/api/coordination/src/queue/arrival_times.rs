@@ -111,7 +111,10 @@ mod tests {
     fn uses_one_span_without_delay() {
         let (start, mut arrivals) = (Instant::now(), ArrivalTimes::default());
         for offset in 1..100 {
-            let now = Now { instant: start + Duration::from_millis(offset), time: Timestamp(START_TIME_MS + offset) };
+            let now = Now {
+                instant: start + Duration::from_millis(offset),
+                time: Timestamp(START_TIME_MS + offset),
+            };
             arrivals.record(Offset(offset), Hlc::at(now.time), Duration::ZERO, now);
         }
         assert_eq!(arrivals.0.len(), 1);

@@ -3,8 +3,8 @@
 use meridian_types::{Lane, Offset};
 
 use super::Queue;
+use super::dead_letters::{DeadLetterBatch, FailedJob};
 use super::jobs::{EventPosition, JobState};
-use super::dead_letters::{FailedJob, DeadLetterBatch};
 
 impl Queue {
     /// Returns the jobs to dead-letter next, with their batch if that may already have been published.
@@ -20,8 +20,12 @@ impl Queue {
             };
             if batch.letters.iter().any(|entry| letter(entry).is_some()) {
                 // If some letters are settled, the whole batch was published, and resending it only confirms that.
-                let settled = |position, lease_id| FailedJob { position, lease_id, tries: 0, reason: String::new() };
-                let batch_jobs = batch.letters.iter().map(|entry| letter(entry).unwrap_or_else(|| settled(entry.0, entry.1)));
+                let settled =
+                    |position, lease_id| FailedJob { position, lease_id, tries: 0, reason: String::new() };
+                let batch_jobs = batch
+                    .letters
+                    .iter()
+                    .map(|entry| letter(entry).unwrap_or_else(|| settled(entry.0, entry.1)));
                 return Some((batch_jobs.collect(), Some(batch.clone())));
             }
         }

@@ -207,7 +207,8 @@ pub fn to_dead_letter(event: Event, failed_job: &FailedJob, stream: &str, group:
     ];
     // The event may already be a dead letter of another queue.
     let original_headers = event.headers.into_iter().filter(|header| !is_dead_letter_header(&header.key));
-    let added_headers = added_headers.into_iter().map(|(key, value)| Header { key: key.into(), value: Some(value.into()) });
+    let added_headers =
+        added_headers.into_iter().map(|(key, value)| Header { key: key.into(), value: Some(value.into()) });
     Event { headers: original_headers.chain(added_headers).collect(), ..event }
 }
 
@@ -268,13 +269,15 @@ mod tests {
         let position = EventPosition { lane, offset: Offset(99) };
         let failed_job = FailedJob { position, lease_id: 5, tries: 4, reason: "no such customer".into() };
         let header = |key: &str, value: &'static str| Header { key: key.into(), value: Some(value.into()) };
-        let event = Event { headers: vec![header("trace", "1"), header(GROUP_HEADER, "other")], ..Event::default() };
+        let event =
+            Event { headers: vec![header("trace", "1"), header(GROUP_HEADER, "other")], ..Event::default() };
         let letter = to_dead_letter(event, &failed_job, "orders", "billing");
         assert_eq!(letter.headers[0], header("trace", "1"));
         assert_eq!(letter.headers[1], header("meridian-dead-stream", "orders"));
         assert_eq!(letter.headers.len(), 7, "what another queue said is left out");
         let parsed = parse_dead_letter(&letter.headers).unwrap();
-        let expected = DeadLetterInfo { position, group: "billing".into(), tries: 4, reason: "no such customer".into() };
+        let expected =
+            DeadLetterInfo { position, group: "billing".into(), tries: 4, reason: "no such customer".into() };
         assert_eq!(parsed, expected);
         assert_eq!(parse_dead_letter(&letter.headers[..1]), None);
         assert_eq!(parse_dead_letter(&[header(LANE_HEADER, "7/3/2"), header(OFFSET_HEADER, "1")]), None);

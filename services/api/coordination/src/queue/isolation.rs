@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use super::jobs::{Job, EventPosition, JobState};
-use super::{LeasedEvent, Queue, LeaseRequest};
+use super::jobs::{EventPosition, Job, JobState};
+use super::{LeaseRequest, LeasedEvent, Queue};
 use crate::group::Now;
 
 /// A single expiry does not make a suspect: most are restarts, and isolation costs throughput.
@@ -46,10 +46,9 @@ impl Queue {
         }
         self.enqueue(position);
         // Under load no worker is ever idle, so one of them gets no new jobs until it is.
-        let is_another_draining = self
-            .draining
-            .as_ref()
-            .is_some_and(|(worker, polled_at)| *worker != request.worker && now.instant < *polled_at + DRAIN_TIMEOUT);
+        let is_another_draining = self.draining.as_ref().is_some_and(|(worker, polled_at)| {
+            *worker != request.worker && now.instant < *polled_at + DRAIN_TIMEOUT
+        });
         if is_another_draining {
             return None;
         }
@@ -60,7 +59,11 @@ impl Queue {
     fn next_suspect(&mut self, request: &LeaseRequest) -> Option<EventPosition> {
         while let Some(position) = self.suspects.pop(&request.lanes) {
             self.jobs.set_enqueued(&position, false);
-            match self.jobs.get(&position).filter(|job| job.is_available() && self.is_first_for_key(position, job.key)) {
+            match self
+                .jobs
+                .get(&position)
+                .filter(|job| job.is_available() && self.is_first_for_key(position, job.key))
+            {
                 Some(job) if self.is_suspect(&job) => return Some(position),
                 Some(_) => self.enqueue(position),
                 None => {}

@@ -36,7 +36,12 @@ fn drains_only_one_worker_for_suspect() {
     queue.set_settings(Settings { max_tries: 2, ..settings(false) });
     feed_events(&mut queue, 0, 0, &[""; 9]);
     let lease_as = |queue: &mut Queue, id: &str, millis| {
-        queue.lease_events(&LeaseRequest { worker: worker_key("host", id), ..lease_request("", 1) }, at(start, millis)).0
+        queue
+            .lease_events(
+                &LeaseRequest { worker: worker_key("host", id), ..lease_request("", 1) },
+                at(start, millis),
+            )
+            .0
     };
     lease_as(&mut queue, "crashes", 0);
     let first = lease_as(&mut queue, "a", 5_000).remove(0);

@@ -185,7 +185,11 @@ impl JobTable {
     }
 
     /// Changes a job without marking its page as dirty.
-    pub fn update_in_memory<T>(&mut self, position: &EventPosition, change: impl FnOnce(&mut Job, &mut StringPool) -> T) -> Option<T> {
+    pub fn update_in_memory<T>(
+        &mut self,
+        position: &EventPosition,
+        change: impl FnOnce(&mut Job, &mut StringPool) -> T,
+    ) -> Option<T> {
         let slot = self.slot(position)?;
         let before = self.entry(slot)?.job;
         let mut job = before;
@@ -202,7 +206,11 @@ impl JobTable {
     }
 
     /// Changes a job and marks its page as dirty.
-    pub fn update<T>(&mut self, position: &EventPosition, change: impl FnOnce(&mut Job, &mut StringPool) -> T) -> Option<T> {
+    pub fn update<T>(
+        &mut self,
+        position: &EventPosition,
+        change: impl FnOnce(&mut Job, &mut StringPool) -> T,
+    ) -> Option<T> {
         let page = self.slot(position)?.page();
         self.dirty_pages.insert(page);
         self.update_in_memory(position, change)
@@ -218,7 +226,13 @@ impl JobTable {
     }
 
     /// Adds a stored job. Of two jobs with the same position, the one with the later lease wins.
-    pub fn restore(&mut self, page: u16, position: EventPosition, job: Job, init: impl FnOnce(&mut Job, &mut StringPool)) {
+    pub fn restore(
+        &mut self,
+        page: u16,
+        position: EventPosition,
+        job: Job,
+        init: impl FnOnce(&mut Job, &mut StringPool),
+    ) {
         if let Some(slot) = self.slot(&position) {
             self.dirty_pages.extend([page, slot.page()]);
             if self.entry(slot).is_some_and(|existing| existing.job.lease_id >= job.lease_id) {
@@ -346,7 +360,9 @@ impl JobTable {
 
     /// Whether a leased job has shared its worker with other jobs.
     pub fn was_shared(&self, position: &EventPosition) -> bool {
-        let Some(Job { state: JobState::Leased { worker, .. }, .. }) = self.get(position) else { return false };
+        let Some(Job { state: JobState::Leased { worker, .. }, .. }) = self.get(position) else {
+            return false;
+        };
         self.workers.get(&worker).is_some_and(|load| load.peak > 1)
     }
 

@@ -89,7 +89,8 @@ fn memory_estimate_covers_job_size() {
     let btree_bytes = |entry: usize| (11 * entry + 16) / 5 + (11 * entry + 16 + 12 * 8) / (6 * 5);
     let slot = size_of::<Option<JobEntry>>();
     assert!(slot <= SLOT_BYTES, "{slot}");
-    let index_bytes = btree_bytes(size_of::<Offset>() + size_of::<Slot>()) + btree_bytes(size_of::<(Tick, Slot)>());
+    let index_bytes =
+        btree_bytes(size_of::<Offset>() + size_of::<Slot>()) + btree_bytes(size_of::<(Tick, Slot)>());
     assert!(index_bytes <= INDEX_BYTES_PER_JOB, "{index_bytes}");
 }
 

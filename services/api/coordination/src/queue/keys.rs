@@ -3,7 +3,7 @@
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
 
-use super::jobs::{KeyHash, EventPosition};
+use super::jobs::{EventPosition, KeyHash};
 
 /// Estimated memory per key and, below, per blocked event. Hash tables and queues are half full at worst.
 pub const KEY_BYTES: usize = 76;
@@ -30,7 +30,9 @@ impl KeyOrder {
         let positions = self.blocked.entry(key).or_default();
         // A redriven event goes before later offsets of its lane, but never displaces the key's active event.
         let mut insert_at = positions.len();
-        for (index, other) in positions.iter().enumerate().rev().filter(|(_, other)| other.lane == position.lane) {
+        for (index, other) in
+            positions.iter().enumerate().rev().filter(|(_, other)| other.lane == position.lane)
+        {
             if other.offset < position.offset {
                 break;
             }
@@ -88,7 +90,10 @@ mod tests {
     use super::*;
 
     fn position(partition: u32, offset: u64) -> EventPosition {
-        EventPosition { lane: Lane { partition: Partition(partition), ..Lane::default() }, offset: Offset(offset) }
+        EventPosition {
+            lane: Lane { partition: Partition(partition), ..Lane::default() },
+            offset: Offset(offset),
+        }
     }
 
     #[test]
@@ -99,14 +104,22 @@ mod tests {
             "keys are not in each other's way"
         );
         assert!(
-            !keys.insert(one, position(0, 9)) && !keys.insert(one, position(1, 2)) && !keys.insert(one, position(0, 7))
+            !keys.insert(one, position(0, 9))
+                && !keys.insert(one, position(1, 2))
+                && !keys.insert(one, position(0, 7))
         );
         assert_eq!(keys.blocked_count(), 3);
         assert_eq!(keys.remove(one, position(0, 9)), None, "it was not its turn");
         assert_eq!(keys.remove(one, position(0, 9)), None);
         assert_eq!(keys.remove(one, position(0, 5)), Some(position(0, 7)), "in the order of the lane");
-        assert_eq!((keys.first(one), keys.remove(one, position(0, 7))), (Some(position(0, 7)), Some(position(1, 2))));
-        assert_eq!((keys.remove(one, position(1, 2)), keys.first(one), keys.blocked_count()), (None, None, 0));
+        assert_eq!(
+            (keys.first(one), keys.remove(one, position(0, 7))),
+            (Some(position(0, 7)), Some(position(1, 2)))
+        );
+        assert_eq!(
+            (keys.remove(one, position(1, 2)), keys.first(one), keys.blocked_count()),
+            (None, None, 0)
+        );
         assert_eq!(keys.memory(), KEY_BYTES, "a key without events takes no memory");
     }
 

@@ -13,7 +13,7 @@ use std::time::Instant;
 use meridian_types::{Hlc, Lane, Offset};
 
 use super::lanes::LaneFilter;
-use super::{READ_AHEAD_BYTES, READ_AHEAD_EVENTS, Admission, EventContent, Queue, UntriedEvent, ReadAction};
+use super::{Admission, EventContent, Queue, READ_AHEAD_BYTES, READ_AHEAD_EVENTS, ReadAction, UntriedEvent};
 use crate::group::Now;
 
 impl Queue {
@@ -36,7 +36,8 @@ impl Queue {
     ) -> Option<UntriedEvent> {
         let (mut stalled, mut after) = (BTreeSet::new(), Bound::Unbounded);
         loop {
-            let (hlc, lane) = *self.pending_lanes.range::<(Hlc, Lane), _>((after, Bound::Unbounded)).next()?;
+            let (hlc, lane) =
+                *self.pending_lanes.range::<(Hlc, Lane), _>((after, Bound::Unbounded)).next()?;
             if !stalled.contains(&lane.partition) && self.demand.is_origin_requested(lane.origin) {
                 if !self.buffered_lanes.contains(&lane) && !self.stalled_lanes.contains_key(&lane) {
                     // The lane must be read first.
@@ -61,7 +62,8 @@ impl Queue {
         }
         let (mut stalled, mut blocked, mut runnable) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
         for &(_, lane) in &self.pending_lanes {
-            let is_held_back = stalled.contains(&lane.partition) || self.has_added_partitions && !stalled.is_empty();
+            let is_held_back =
+                stalled.contains(&lane.partition) || self.has_added_partitions && !stalled.is_empty();
             if !self.demand.is_origin_requested(lane.origin) {
                 blocked.insert(lane);
             } else if is_held_back
@@ -102,8 +104,9 @@ impl Queue {
         let mut has_paused = false;
         for lane in self.buffered_lanes.clone() {
             let Some(lane_state) = self.lanes.get(&lane) else { continue };
-            let is_retained =
-                |content: &EventContent| !blocked.contains(&lane) && Some((content.hlc, lane)) <= last_retained;
+            let is_retained = |content: &EventContent| {
+                !blocked.contains(&lane) && Some((content.hlc, lane)) <= last_retained
+            };
             let keep_count = lane_state.buffer.partition_point(is_retained);
             let Some(first) = lane_state.buffer.get(keep_count) else { continue };
             let batch = lane_state.buffer.range(keep_count..).take_while(|content| content.hlc == first.hlc);

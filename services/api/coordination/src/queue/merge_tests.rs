@@ -22,7 +22,12 @@ fn drain(lanes: &Batches, batches_per_read: usize) -> (Vec<u64>, usize) {
                     base += events;
                     if first < base && batches_left > 0 {
                         batches_left -= 1;
-                        queue.on_events(lane, Hlc(time), (first..base).map(|at| event(at, "k")).collect(), now);
+                        queue.on_events(
+                            lane,
+                            Hlc(time),
+                            (first..base).map(|at| event(at, "k")).collect(),
+                            now,
+                        );
                         cursor.set(lane.origin, lane.partition, Offset(base));
                     }
                 }
@@ -70,7 +75,10 @@ fn stalled_lane_blocks_only_lanes_that_may_share_keys() {
             queue.on_events(lane, Hlc(time), vec![event(0, "")], now);
         }
         let lanes = LaneFilter([restored_region, lane(1)].into());
-        assert_eq!(positions(&queue.lease_events(&LeaseRequest { lanes, ..lease_request("w", 9) }, now).0), expected);
+        assert_eq!(
+            positions(&queue.lease_events(&LeaseRequest { lanes, ..lease_request("w", 9) }, now).0),
+            expected
+        );
     }
 }
 
@@ -82,8 +90,13 @@ fn unrequested_origin_blocks_nothing() {
     for (time, lane) in (1..).zip([other_region, lane(0), lane(1)]) {
         queue.on_events(lane, Hlc(time), vec![event(0, "")], at(start, 0));
     }
-    let local_request = LeaseRequest { lanes: LaneFilter([lane(0), lane(1)].into()), ..lease_request("w", 9) };
-    assert_eq!(queue.lease_events(&local_request, at(start, 0)).0, [], "another worker may be about to ask for it");
+    let local_request =
+        LeaseRequest { lanes: LaneFilter([lane(0), lane(1)].into()), ..lease_request("w", 9) };
+    assert_eq!(
+        queue.lease_events(&local_request, at(start, 0)).0,
+        [],
+        "another worker may be about to ask for it"
+    );
     assert_eq!(positions(&queue.lease_events(&local_request, at(start, 1_000)).0), [(0, 0), (1, 0)]);
     let remaining = lease_events(&mut queue, 9, at(start, 1_000));
     assert_eq!(remaining.iter().map(|leased| leased.position.lane).collect::<Vec<_>>(), [other_region]);

@@ -7,20 +7,20 @@
 //! Events that were never tried are not stored, but read again from the stream. Only a read-ahead buffer of them is in
 //! memory.
 
-mod dead_lettering;
+mod arrival_times;
 mod clock;
+mod dead_lettering;
+pub mod dead_letters;
 mod isolation;
 pub mod jobs;
 mod keys;
 pub mod lanes;
-pub mod dead_letters;
 mod losses;
 mod merge;
 mod progress;
 pub mod redrive;
 mod retention;
 pub mod rows;
-mod arrival_times;
 pub mod status;
 mod string_pool;
 
@@ -33,12 +33,12 @@ use bytes::Bytes;
 use meridian_types::{Cursor, Hlc, Lane, Offset, murmur2};
 use meridian_wire::v1;
 
-use self::jobs::{Job, JobTable, KeyHash, EventPosition, JobState};
+use self::arrival_times::{ArrivalTimes, MAX_SPANS_BYTES};
+use self::dead_letters::DeadLetters;
+use self::jobs::{EventPosition, Job, JobState, JobTable, KeyHash};
 use self::keys::KeyOrder;
 use self::lanes::{LaneDemand, LaneFilter, ReadyList};
-use self::dead_letters::DeadLetters;
 use self::progress::LaneProgress;
-use self::arrival_times::{MAX_SPANS_BYTES, ArrivalTimes};
 pub use self::string_pool::worker_key;
 use self::string_pool::worker_name;
 use super::group::Now;
@@ -296,7 +296,11 @@ impl Queue {
         let mut dead_letters = DeadLetters { is_dirty: true, batch: None, ..self.dead_letters.clone() };
         let reached = self.cursor();
         dead_letters.streams.values_mut().for_each(|record| record.record_reset(&reached, &start));
-        Self { dead_letters, last_lease_id: self.last_lease_id, ..Self::new(self.settings.clone(), term, start) }
+        Self {
+            dead_letters,
+            last_lease_id: self.last_lease_id,
+            ..Self::new(self.settings.clone(), term, start)
+        }
     }
 
     /// Replaces the settings, and rebuilds the lease order if key ordering was switched.
@@ -443,7 +447,8 @@ impl Queue {
                 && self.blocked.len() < MAX_BLOCKED_EVENTS / 2
                 && lane_state.is_none_or(|lane_state| lane_state.progress.is_in_window(lane_state.next))
         };
-        let resumable: Vec<Lane> = self.stalled_lanes.iter().filter(can_resume).map(|(lane, _)| *lane).collect();
+        let resumable: Vec<Lane> =
+            self.stalled_lanes.iter().filter(can_resume).map(|(lane, _)| *lane).collect();
         if !resumable.is_empty() {
             self.stalled_lanes.retain(|lane, _| !resumable.contains(lane));
             return ReadAction::Restart;
@@ -472,7 +477,8 @@ impl Queue {
         let offset = Offset(first.event.offset);
         let key = key_hash(first.event.key.as_ref()).filter(|_| self.settings.ordered_by_key);
         let is_blocked = key.is_some_and(|key| self.keys.first(key).is_some());
-        let is_full = !lane_state.progress.is_in_window(offset) || is_blocked && self.blocked.len() >= MAX_BLOCKED_EVENTS;
+        let is_full = !lane_state.progress.is_in_window(offset)
+            || is_blocked && self.blocked.len() >= MAX_BLOCKED_EVENTS;
         let since = lane_state.arrivals.waiting_since(offset, first.hlc, now);
         let is_delayed = since + self.settings.delay > now.instant + LONG_DELAY_THRESHOLD;
         (is_full || is_delayed || !self.demand.is_requested(lane)).then_some(since)
@@ -516,8 +522,10 @@ impl Queue {
         now: Now,
     ) -> LeasedEvent {
         // Consecutive terms never share a lease id, even if the clock goes back.
-        self.last_lease_id = Hlc(self.last_lease_id | (LEASE_TERM_MODULUS - 1)).tick(now.time).0 | (self.term % LEASE_TERM_MODULUS);
-        let (lease_id, expires_at) = (self.last_lease_id, now.instant + request.lease.unwrap_or(self.settings.lease));
+        self.last_lease_id = Hlc(self.last_lease_id | (LEASE_TERM_MODULUS - 1)).tick(now.time).0
+            | (self.term % LEASE_TERM_MODULUS);
+        let (lease_id, expires_at) =
+            (self.last_lease_id, now.instant + request.lease.unwrap_or(self.settings.lease));
         if self.jobs.get(&position).is_none() {
             self.jobs.add(position, Job::new(key));
         }
@@ -557,7 +565,12 @@ impl Queue {
 
     /// Returns the next untried event, taking the lanes in turn. Sets `next_at` to the time at which a delayed event is
     /// due.
-    fn next_untried(&mut self, lanes: &LaneFilter, now: Now, next_at: &mut Option<Instant>) -> Option<UntriedEvent> {
+    fn next_untried(
+        &mut self,
+        lanes: &LaneFilter,
+        now: Now,
+        next_at: &mut Option<Instant>,
+    ) -> Option<UntriedEvent> {
         if self.settings.ordered_by_key {
             return self.next_in_order(lanes, now, next_at);
         }
@@ -615,7 +628,13 @@ impl Queue {
     }
 
     /// Applies a worker's outcome for a lease. An expired lease is accepted until the event is leased again.
-    pub fn settle(&mut self, position: EventPosition, lease_id: u64, outcome: Outcome, now: Now) -> Result<(), LeaseLost> {
+    pub fn settle(
+        &mut self,
+        position: EventPosition,
+        lease_id: u64,
+        outcome: Outcome,
+        now: Now,
+    ) -> Result<(), LeaseLost> {
         self.tick(now);
         self.last_active = Some(now.instant);
         let job = self.jobs.get(&position).filter(|job| job.lease_id == lease_id).ok_or(LeaseLost)?;
@@ -638,10 +657,15 @@ impl Queue {
                         job.reason = strings.intern(truncate_reason(&reason));
                     }
                 });
-                if is_last { self.mark_failed(position) } else { self.schedule_retry(position, delay.unwrap_or(wait), now) }
+                if is_last {
+                    self.mark_failed(position)
+                } else {
+                    self.schedule_retry(position, delay.unwrap_or(wait), now)
+                }
             }
             Outcome::Reject(reason) => {
-                self.jobs.update(&position, |job, strings| job.reason = strings.intern(truncate_reason(&reason)));
+                self.jobs
+                    .update(&position, |job, strings| job.reason = strings.intern(truncate_reason(&reason)));
                 self.mark_failed(position);
             }
         }
@@ -747,7 +771,8 @@ impl Queue {
                 if matches!(job.state, JobState::Leased { .. }) != is_leased {
                     continue;
                 }
-                let is_first_for_key = !is_ordered || job.key.is_none_or(|key| self.keys.insert(key, position));
+                let is_first_for_key =
+                    !is_ordered || job.key.is_none_or(|key| self.keys.insert(key, position));
                 if is_first_for_key && job.is_available() {
                     available.push(position);
                 }

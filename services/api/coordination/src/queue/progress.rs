@@ -91,7 +91,11 @@ impl LaneProgress {
     }
 
     fn skipped_range_at(&self, offset: u64) -> Option<SkippedRange> {
-        self.skipped.range(..=offset).next_back().map(|(_, skipped)| *skipped).filter(|skipped| skipped.next > offset)
+        self.skipped
+            .range(..=offset)
+            .next_back()
+            .map(|(_, skipped)| *skipped)
+            .filter(|skipped| skipped.next > offset)
     }
 
     /// Marks an event as permanently settled.
@@ -298,7 +302,10 @@ mod tests {
     fn limits_window_above_floor() {
         let progress = LaneProgress::new(Offset(CHUNK_EVENTS + 5));
         assert!(progress.is_in_window(Offset((MAX_CHUNKS + 1) * CHUNK_EVENTS - 1)));
-        assert!(!progress.is_in_window(Offset((MAX_CHUNKS + 1) * CHUNK_EVENTS)), "its row is that of the floor");
+        assert!(
+            !progress.is_in_window(Offset((MAX_CHUNKS + 1) * CHUNK_EVENTS)),
+            "its row is that of the floor"
+        );
     }
 
     proptest! {

@@ -8,10 +8,10 @@ use meridian_wire::Message as _;
 use meridian_wire::v1::get_queued_event_response::State;
 use proptest::prelude::*;
 
-use super::jobs::MAX_JOBS;
 use super::dead_letters::{DeadLetterBatch, RedriveResult};
+use super::jobs::MAX_JOBS;
 use super::progress::{CHUNK_EVENTS, MAX_CHUNKS};
-use super::redrive::{RedriveEntry, RedriveStep, RedriveBatch};
+use super::redrive::{RedriveBatch, RedriveEntry, RedriveStep};
 use super::rows::QueueLoader;
 use super::*;
 use crate::queue_settings::millis;
@@ -80,7 +80,13 @@ fn feed_events_at(queue: &mut Queue, first: u64, count: usize, stored_ms: u64, n
 }
 
 fn lease_request(worker: &str, max_events: usize) -> LeaseRequest {
-    LeaseRequest { worker: worker.into(), max_events, max_bytes: 1 << 20, lease: None, lanes: LaneFilter::default() }
+    LeaseRequest {
+        worker: worker.into(),
+        max_events,
+        max_bytes: 1 << 20,
+        lease: None,
+        lanes: LaneFilter::default(),
+    }
 }
 
 fn lease_events(queue: &mut Queue, events: usize, now: Now) -> Vec<LeasedEvent> {
@@ -97,7 +103,9 @@ fn counts(queue: &Queue) -> v1::QueueCounts {
 
 /// Dead-letters the failed jobs as one batch in the only lane of `stream`.
 fn dead_letter(queue: &mut Queue, stream: StreamId, end: u64) {
-    let (failed, None) = queue.pending_dead_letters(10).unwrap() else { panic!("the failed jobs must not be in a batch yet") };
+    let (failed, None) = queue.pending_dead_letters(10).unwrap() else {
+        panic!("the failed jobs must not be in a batch yet")
+    };
     let letters = failed.iter().map(|failed| (failed.position, failed.lease_id)).collect();
     let batch = DeadLetterBatch { stream, producer: ProducerId(5), sequence: Sequence::ZERO, letters };
     queue.set_dead_letter_batch(Some(batch.clone()));
@@ -106,7 +114,9 @@ fn dead_letter(queue: &mut Queue, stream: StreamId, end: u64) {
 
 /// Builds a redrive batch of consecutive dead letters in the only lane of `stream`.
 fn redrive_batch(stream: StreamId, from: u64, letters: &[Option<EventPosition>]) -> RedriveBatch {
-    let redriven = |position: &Option<EventPosition>| position.map(|position| RedriveEntry { position, key: None, is_lost: false });
+    let redriven = |position: &Option<EventPosition>| {
+        position.map(|position| RedriveEntry { position, key: None, is_lost: false })
+    };
     let letters = (from + 1..).map(Offset).zip(letters.iter().map(redriven)).collect();
     RedriveBatch { lane: Lane { stream, ..lane(0) }, from: Offset(from), letters }
 }
@@ -204,11 +214,18 @@ fn dead_letters_once_after_max_tries_and_redrives() {
     queue.settle(rejected[0].position, rejected[0].lease_id, rejection, at(start, time)).unwrap();
     assert_eq!((counts(&queue).dead, queue.event_status(position(0, 0)).state()), (2, State::Dead));
 
-    let (failed, None) = queue.pending_dead_letters(10).unwrap() else { panic!("the failed jobs must not be in a batch yet") };
+    let (failed, None) = queue.pending_dead_letters(10).unwrap() else {
+        panic!("the failed jobs must not be in a batch yet")
+    };
     let failures: Vec<_> = failed.iter().map(|failed| (failed.tries, failed.reason.as_str())).collect();
     assert_eq!(failures, [(3, "busy"), (1, "no such customer")]);
     let letters = failed.iter().map(|failed| (failed.position, failed.lease_id)).collect();
-    let batch = DeadLetterBatch { stream: DEAD_LETTER_STREAM, producer: ProducerId(5), sequence: Sequence::ZERO, letters };
+    let batch = DeadLetterBatch {
+        stream: DEAD_LETTER_STREAM,
+        producer: ProducerId(5),
+        sequence: Sequence::ZERO,
+        letters,
+    };
     queue.set_dead_letter_batch(Some(batch.clone()));
     assert_eq!(
         queue.pending_dead_letters(1),
@@ -221,15 +238,20 @@ fn dead_letters_once_after_max_tries_and_redrives() {
     assert_eq!((queue.pending_dead_letters(10), queue.dead_letter_count(), queue.is_idle()), (None, 2, true));
     assert_eq!(queue.cursor().next(lane(0).origin, Partition(0)), Offset(2));
 
-    let mut batch_to_redrive = redrive_batch(DEAD_LETTER_STREAM, 0, &[Some(position(0, 0)), None, Some(position(0, 1))]);
+    let mut batch_to_redrive =
+        redrive_batch(DEAD_LETTER_STREAM, 0, &[Some(position(0, 0)), None, Some(position(0, 1))]);
     batch_to_redrive.letters[2].1.as_mut().unwrap().is_lost = true;
     let (one, other) = (Bytes::from("one"), Bytes::from("other"));
     assert_eq!(queue.redrive(batch_to_redrive.clone(), 1, &one), Some(RedriveStep::Done));
     assert_eq!(queue.finish_redrive(&one), RedriveResult { redriven: 1, gone: 0 });
     assert_eq!(queue.redrive(batch_to_redrive.clone(), 1, &other), None, "no letter is driven twice");
-    let rest = RedriveBatch { from: Offset(2), letters: batch_to_redrive.letters[2..].to_vec(), ..batch_to_redrive };
+    let rest =
+        RedriveBatch { from: Offset(2), letters: batch_to_redrive.letters[2..].to_vec(), ..batch_to_redrive };
     assert_eq!(queue.redrive(rest, 9, &other), Some(RedriveStep::Continue));
-    assert_eq!((queue.finish_redrive(&other), queue.dead_letter_count()), (RedriveResult { redriven: 0, gone: 1 }, 0));
+    assert_eq!(
+        (queue.finish_redrive(&other), queue.dead_letter_count()),
+        (RedriveResult { redriven: 0, gone: 1 }, 0)
+    );
     let retried = lease_events(&mut queue, 9, at(start, time));
     assert_eq!((positions(&retried), retried[0].tries), (vec![(0, 0)], 1));
     queue.settle(retried[0].position, retried[0].lease_id, Outcome::Done, at(start, time)).unwrap();
@@ -246,7 +268,10 @@ fn redrive_stops_at_unconfirmed_dead_letter() {
     let redriven = queue.redrive_cursor(DEAD_LETTER_STREAM).next(lane(0).origin, Partition(0));
     assert_eq!((redriven, counts(&queue).dead), (Offset(1), 1));
     dead_letter(&mut queue, DEAD_LETTER_STREAM, 2);
-    assert_eq!(queue.redrive(redrive_batch(DEAD_LETTER_STREAM, 1, &[Some(position(0, 0))]), 9, &call), Some(RedriveStep::Continue));
+    assert_eq!(
+        queue.redrive(redrive_batch(DEAD_LETTER_STREAM, 1, &[Some(position(0, 0))]), 9, &call),
+        Some(RedriveStep::Continue)
+    );
     assert_eq!(queue.finish_redrive(&call), RedriveResult { redriven: 1, gone: 0 }, "of all its parts");
     assert_eq!(positions(&lease_events(&mut queue, 9, now)), [(0, 0)]);
 }
@@ -262,7 +287,10 @@ fn tracks_old_dead_letter_stream_until_deleted() {
     queue.set_settings(Settings { dead_letter_stream: "elsewhere".into(), ..settings(false) });
     reject(&mut queue, now);
     dead_letter(&mut queue, other_stream, 1);
-    assert_eq!((queue.dead_letter_streams(), queue.dead_letter_count()), (vec![DEAD_LETTER_STREAM, other_stream], 3));
+    assert_eq!(
+        (queue.dead_letter_streams(), queue.dead_letter_count()),
+        (vec![DEAD_LETTER_STREAM, other_stream], 3)
+    );
     let counts_without = |deleted: StreamId| queue.counts(|stream| stream == deleted);
     assert_eq!((counts_without(other_stream).dead, counts_without(other_stream).lost), (2, 1));
     assert_eq!((counts_without(DEAD_LETTER_STREAM).dead, counts_without(DEAD_LETTER_STREAM).lost), (1, 2));
@@ -284,10 +312,14 @@ fn dead_count_excludes_expired_letters() {
         reject(&mut queue, now);
         dead_letter(&mut queue, DEAD_LETTER_STREAM, end);
     }
-    let start_at = |first: u64| BTreeMap::from([(Lane { stream: DEAD_LETTER_STREAM, ..lane(0) }, Offset(first))]);
+    let start_at =
+        |first: u64| BTreeMap::from([(Lane { stream: DEAD_LETTER_STREAM, ..lane(0) }, Offset(first))]);
     queue.set_dead_letters_start(DEAD_LETTER_STREAM, &start_at(1));
     assert_eq!((queue.dead_letter_count(), counts(&queue).dead), (2, 2));
-    assert_eq!(queue.redrive(redrive_batch(DEAD_LETTER_STREAM, 1, &[Some(position(0, 1))]), 9, &call), Some(RedriveStep::Continue));
+    assert_eq!(
+        queue.redrive(redrive_batch(DEAD_LETTER_STREAM, 1, &[Some(position(0, 1))]), 9, &call),
+        Some(RedriveStep::Continue)
+    );
     assert_eq!(queue.dead_letter_count(), 1, "what was driven is not dropped as well");
     queue.set_dead_letters_start(DEAD_LETTER_STREAM, &start_at(3));
     assert_eq!(queue.dead_letter_count(), 0);
@@ -302,16 +334,26 @@ fn redrive_is_idempotent_across_failover() {
     reject(&mut queue, now);
     reject(&mut queue, now);
     dead_letter(&mut queue, DEAD_LETTER_STREAM, 2);
-    assert_eq!(queue.redrive(redrive_batch(DEAD_LETTER_STREAM, 0, &[Some(position(0, 0))]), 9, &call), Some(RedriveStep::Continue));
+    assert_eq!(
+        queue.redrive(redrive_batch(DEAD_LETTER_STREAM, 0, &[Some(position(0, 0))]), 9, &call),
+        Some(RedriveStep::Continue)
+    );
     let rows = queue.take_rows(&id());
     let mut next = restored(&queue, &rows, now);
     assert_eq!(next.dead_letter_count(), 1);
-    assert_eq!(next.redrive(redrive_batch(DEAD_LETTER_STREAM, 1, &[Some(position(0, 1))]), 9, &call), Some(RedriveStep::Continue));
+    assert_eq!(
+        next.redrive(redrive_batch(DEAD_LETTER_STREAM, 1, &[Some(position(0, 1))]), 9, &call),
+        Some(RedriveStep::Continue)
+    );
     let result = next.finish_redrive(&call);
     assert_eq!(result, RedriveResult { redriven: 2, gone: 0 });
     let rows = next.take_rows(&id());
     let mut after = restored(&next, &rows, now);
-    assert_eq!(after.redrive(redrive_batch(DEAD_LETTER_STREAM, 2, &[None]), 9, &call), Some(RedriveStep::Done), "it does no more");
+    assert_eq!(
+        after.redrive(redrive_batch(DEAD_LETTER_STREAM, 2, &[None]), 9, &call),
+        Some(RedriveStep::Done),
+        "it does no more"
+    );
     assert_eq!(after.finish_redrive(&call), result);
 }
 
@@ -342,7 +384,9 @@ fn full_queue_still_retries_existing_jobs() {
     assert!(!queue.jobs.has_capacity());
 
     // The key's next event is unblocked, but the job table is full.
-    queue.settle(first[0].position, first[0].lease_id, Outcome::Reject("never".into()), at(start, 0)).unwrap();
+    queue
+        .settle(first[0].position, first[0].lease_id, Outcome::Reject("never".into()), at(start, 0))
+        .unwrap();
     assert!(lease_events(&mut queue, 9, at(start, 0)).is_empty());
     dead_letter(&mut queue, DEAD_LETTER_STREAM, 1);
     assert_eq!(positions(&lease_events(&mut queue, 9, at(start, 0))), [(0, 1)]);
@@ -390,7 +434,10 @@ fn delay_counts_from_storage_time() {
     let (mut queue, start) = (queue(false), Instant::now());
     queue.set_settings(Settings { delay: Duration::from_secs(5), ..settings(false) });
     feed_events_at(&mut queue, 0, 1, 0, at(start, 1_000));
-    assert_eq!(queue.lease_events(&lease_request("w", 1), at(start, 2_000)), (vec![], Some(at(start, 5_000).instant)));
+    assert_eq!(
+        queue.lease_events(&lease_request("w", 1), at(start, 2_000)),
+        (vec![], Some(at(start, 5_000).instant))
+    );
     assert_eq!(lease_events(&mut queue, 1, at(start, 5_000)).len(), 1);
 }
 
@@ -405,7 +452,10 @@ fn delay_is_unaffected_by_clock_skew() {
     let until =
         |queue: &Queue, offset, now| queue.delayed_until(position(0, offset), Hlc::at(Timestamp(hour)), now);
     assert_eq!(until(&queue, 0, at(start, 2_000)), Some(Timestamp(5_000)));
-    assert_eq!(queue.lease_events(&lease_request("w", 9), at(start, 4_999)), (vec![], Some(at(start, 5_000).instant)));
+    assert_eq!(
+        queue.lease_events(&lease_request("w", 9), at(start, 4_999)),
+        (vec![], Some(at(start, 5_000).instant))
+    );
     assert_eq!(until(&queue, 0, at(start, 5_000)), None);
     assert_eq!(positions(&lease_events(&mut queue, 9, at(start, 5_000))), [(0, 0)]);
     // Now this node's clock jumps, too.
@@ -550,7 +600,19 @@ impl Simulation {
         let (log, issued_leases, active, reported_done) = Default::default();
         let (confirmed_done, dead_letters) = Default::default();
         let (queue, lane_keys) = (queue(ordered), [keys_of(false), keys_of(true)]);
-        Self { queue, ordered, log, start: Instant::now(), time: 0, lane_keys, issued_leases, active_leases: active, reported_done, confirmed_done, dead_letters }
+        Self {
+            queue,
+            ordered,
+            log,
+            start: Instant::now(),
+            time: 0,
+            lane_keys,
+            issued_leases,
+            active_leases: active,
+            reported_done,
+            confirmed_done,
+            dead_letters,
+        }
     }
 
     fn now(&self) -> Now {
@@ -598,16 +660,23 @@ impl Simulation {
             assert!(!self.confirmed_done.contains(&position), "{position:?} comes again after it was done");
             assert!(!self.pending_letters().contains(&position), "{position:?} is dead");
             let is_active = |active: &ActiveLease| active.expires_at > self.time;
-            assert!(!self.active_leases.get(&position).is_some_and(is_active), "{position:?} has two workers");
+            assert!(
+                !self.active_leases.get(&position).is_some_and(is_active),
+                "{position:?} has two workers"
+            );
             self.active_leases.remove(&position);
             if self.ordered && !self.key(position).is_empty() {
                 let key = self.key(position);
                 let has_same_key = |other: &EventPosition| self.key(*other) == key;
-                let concurrent = self.active_leases.iter().find(|(other, active)| has_same_key(other) && is_active(active));
+                let concurrent = self
+                    .active_leases
+                    .iter()
+                    .find(|(other, active)| has_same_key(other) && is_active(active));
                 assert!(concurrent.is_none(), "{position:?} and {concurrent:?} have the same key");
                 for offset in 0..position.offset.0 {
                     let earlier = EventPosition { offset: Offset(offset), ..position };
-                    let is_failed = self.queue.jobs.get(&earlier).is_some_and(|job| job.state == JobState::Failed);
+                    let is_failed =
+                        self.queue.jobs.get(&earlier).is_some_and(|job| job.state == JobState::Failed);
                     let is_finished = self.reported_done.contains(&earlier)
                         || is_failed
                         || self.dead_letters.values().flatten().any(|dead| *dead == earlier);
@@ -620,21 +689,28 @@ impl Simulation {
     }
 
     fn settle(&mut self, index: usize, outcome: Outcome, crash_after: Option<usize>) {
-        let Some(&(position, lease_id)) = self.issued_leases.get(index % self.issued_leases.len().max(1)) else { return };
+        let Some(&(position, lease_id)) = self.issued_leases.get(index % self.issued_leases.len().max(1))
+        else {
+            return;
+        };
         let now = self.now();
         if self.queue.settle(position, lease_id, outcome.clone(), now).is_err() {
             return;
         }
         assert!(!self.confirmed_done.contains(&position), "{position:?} was done");
         let is_same_lease = |active: &ActiveLease| active.lease_id == lease_id;
-        assert!(self.active_leases.get(&position).is_none_or(is_same_lease), "{position:?} is another worker's");
+        assert!(
+            self.active_leases.get(&position).is_none_or(is_same_lease),
+            "{position:?} is another worker's"
+        );
         if outcome == Outcome::Done {
             self.reported_done.insert(position);
         }
         let is_persisted = self.persist(crash_after);
         match outcome {
             Outcome::Extend(time) if is_persisted => {
-                self.active_leases.insert(position, ActiveLease { lease_id, expires_at: self.time + millis(time) });
+                self.active_leases
+                    .insert(position, ActiveLease { lease_id, expires_at: self.time + millis(time) });
             }
             // The lease lasts at least until its previous deadline.
             Outcome::Extend(_) => {}
@@ -651,7 +727,8 @@ impl Simulation {
 
     fn dead_letter(&mut self, crash_after: Option<usize>) {
         let Some((failed, previous_batch)) = self.queue.pending_dead_letters(3) else { return };
-        let letters: Vec<(EventPosition, u64)> = failed.iter().map(|failed| (failed.position, failed.lease_id)).collect();
+        let letters: Vec<(EventPosition, u64)> =
+            failed.iter().map(|failed| (failed.position, failed.lease_id)).collect();
         let producer = ProducerId(self.dead_letters.len() as i64 * 1_000 + self.time as i64 % 1_000 + 1);
         let batch = previous_batch.clone().unwrap_or(DeadLetterBatch {
             stream: DEAD_LETTER_STREAM,
@@ -668,7 +745,8 @@ impl Simulation {
         let positions = || batch.letters.iter().map(|(position, _)| *position).collect();
         self.dead_letters.entry(batch.producer.0).or_insert_with(positions);
         let end = self.dead_letters.values().map(Vec::len).sum::<usize>() as u64;
-        self.queue.on_dead_letters_stored(&batch, (Lane { stream: DEAD_LETTER_STREAM, ..lane(0) }, Offset(end)));
+        self.queue
+            .on_dead_letters_stored(&batch, (Lane { stream: DEAD_LETTER_STREAM, ..lane(0) }, Offset(end)));
         self.persist(crash_after);
     }
 
@@ -685,7 +763,8 @@ impl Simulation {
             let key = key_hash(event(0, self.key(position)).key.as_ref());
             Some(RedriveEntry { position, key, is_lost: false })
         };
-        let letters = (from.0 + 1..).map(Offset).zip(self.pending_letters().into_iter().map(redriven)).collect();
+        let letters =
+            (from.0 + 1..).map(Offset).zip(self.pending_letters().into_iter().map(redriven)).collect();
         let call = Bytes::from(format!("{} {from}", self.time));
         assert!(self.queue.redrive(RedriveBatch { lane, from, letters }, limit, &call).is_some());
         // A redrive is written in one frame, so a crash loses all of it or none.
@@ -699,12 +778,19 @@ impl Simulation {
         let jobs = queue.jobs.iter().filter(|(_, job)| job.state != JobState::Failed);
         let keys = jobs.filter_map(|(position, job)| Some((position, job.key?)));
         let keys = keys.chain(queue.blocked.iter().map(|(position, blocked)| (*position, blocked.key)));
-        let is_blocked = |(position, key): &(EventPosition, KeyHash)| self.ordered && queue.keys.first(*key) != Some(*position);
+        let is_blocked = |(position, key): &(EventPosition, KeyHash)| {
+            self.ordered && queue.keys.first(*key) != Some(*position)
+        };
         assert_eq!(counts(queue).behind_keys, keys.filter(is_blocked).count() as u64);
         let settled: usize = queue.lanes.values().map(|lane_state| lane_state.progress.memory()).sum();
-        let buffered: usize = queue.lanes.values().flat_map(|lane_state| &lane_state.buffer).map(EventContent::bytes).sum();
-        let blocked: usize =
-            queue.blocked.values().filter_map(|blocked| blocked.content.as_deref()).map(EventContent::bytes).sum();
+        let buffered: usize =
+            queue.lanes.values().flat_map(|lane_state| &lane_state.buffer).map(EventContent::bytes).sum();
+        let blocked: usize = queue
+            .blocked
+            .values()
+            .filter_map(|blocked| blocked.content.as_deref())
+            .map(EventContent::bytes)
+            .sum();
         let counted = (queue.settled_bytes, queue.buffered.bytes, queue.blocked_bytes);
         assert_eq!(counted, (settled, buffered, blocked));
     }
@@ -736,7 +822,10 @@ impl Simulation {
         for partition in 0..2 {
             for offset in 0..self.lane_keys[partition as usize].len() as u64 {
                 let position = position(partition, offset);
-                assert!(self.reported_done.contains(&position) || dead.contains(&position), "{position:?} is lost");
+                assert!(
+                    self.reported_done.contains(&position) || dead.contains(&position),
+                    "{position:?} is lost"
+                );
             }
         }
         assert!(self.confirmed_done.iter().all(|done| !dead.contains(done)), "what is done is not dead");

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use meridian_types::{Cursor, Lane, Offset, StreamId};
 
 use super::Queue;
-use super::jobs::{Job, KeyHash, EventPosition, JobState};
-use super::dead_letters::{RedriveCall, DeadLetterStream, RedriveResult};
+use super::dead_letters::{DeadLetterStream, RedriveCall, RedriveResult};
+use super::jobs::{EventPosition, Job, JobState, KeyHash};
 use super::losses::Loss;
 
 /// One of this queue's dead letters, read for a redrive.
@@ -62,7 +62,10 @@ impl Queue {
 
     /// Returns the position up to which a stream's dead letters have been redriven.
     pub fn redrive_cursor(&self, stream: StreamId) -> Cursor {
-        self.dead_letters.streams.get(&stream).map_or_else(|| Cursor::start(stream), |record| record.redrive_cursor.clone())
+        self.dead_letters
+            .streams
+            .get(&stream)
+            .map_or_else(|| Cursor::start(stream), |record| record.redrive_cursor.clone())
     }
 
     /// Returns the queue's record of its dead letters in a stream.
@@ -150,7 +153,9 @@ impl Queue {
     fn mark_dead_job_lost(&mut self, position: EventPosition) {
         let is_counted = self.loss(position) == Some(Loss::Certain);
         if self.is_settled(position) && self.jobs.get(&position).is_none() && !is_counted {
-            self.update_lane(position.lane, |lane_state| lane_state.progress.mark_settled_lost(position.offset));
+            self.update_lane(position.lane, |lane_state| {
+                lane_state.progress.mark_settled_lost(position.offset)
+            });
         }
     }
 

@@ -6,9 +6,9 @@
 
 use meridian_types::{Cursor, Lane, Offset};
 
-use super::jobs::{Job, EventPosition, JobState};
+use super::jobs::{EventPosition, Job, JobState};
 use super::losses::Loss;
-use super::{Queue, LaneState};
+use super::{LaneState, Queue};
 
 impl Queue {
     /// Records a gap: the lane's events from the read position up to `next` have been deleted.
@@ -67,8 +67,9 @@ impl Queue {
 
     /// Number of events that were dropped before they were handled. It includes any unread markers and aborted events among them.
     pub(super) fn dropped_count(&self) -> u64 {
-        let lane_losses =
-            |(lane, lane_state): (&Lane, &LaneState)| lane_state.progress.lost_count() + self.unread_losses(*lane, lane_state);
+        let lane_losses = |(lane, lane_state): (&Lane, &LaneState)| {
+            lane_state.progress.lost_count() + self.unread_losses(*lane, lane_state)
+        };
         self.lanes.iter().map(lane_losses).sum()
     }
 
@@ -76,10 +77,13 @@ impl Queue {
         let lane_state = self.lanes.get(&position.lane)?;
         let is_lost = match self.jobs.get(&position) {
             Some(job) => !job.is_redriven && !is_claimed(&job),
-            None if lane_state.progress.is_settled(position.offset) => return lane_state.progress.loss(position.offset),
+            None if lane_state.progress.is_settled(position.offset) => {
+                return lane_state.progress.loss(position.offset);
+            }
             None => {
-                let buffered =
-                    lane_state.buffer.binary_search_by_key(&position.offset.0, |content| content.event.offset);
+                let buffered = lane_state
+                    .buffer
+                    .binary_search_by_key(&position.offset.0, |content| content.event.offset);
                 let is_blocked = self.blocked.get(&position).is_some_and(|blocked| blocked.content.is_some());
                 position.offset < lane_state.untrimmed || !(buffered.is_ok() || is_blocked)
             }
@@ -93,22 +97,29 @@ impl Queue {
         if retained <= floor {
             return 0;
         }
-        let unsettled: u64 =
-            lane_state.progress.unsettled_ranges(floor, retained).iter().map(|(first, next)| next - first).sum();
+        let unsettled: u64 = lane_state
+            .progress
+            .unsettled_ranges(floor, retained)
+            .iter()
+            .map(|(first, next)| next - first)
+            .sum();
         unsettled.saturating_sub(self.surviving_offsets(lane, lane_state).count() as u64)
     }
 
     /// The unsettled offsets that the stream has dropped, but that a worker can still finish.
     fn surviving_offsets(&self, lane: Lane, lane_state: &LaneState) -> impl Iterator<Item = Offset> {
         let (floor, retained) = (lane_state.progress.floor(), lane_state.retained);
-        let claimed = self.jobs.range(lane, floor, retained).filter(|(_, job)| !job.is_redriven && is_claimed(job));
+        let claimed =
+            self.jobs.range(lane, floor, retained).filter(|(_, job)| !job.is_redriven && is_claimed(job));
         // Events in memory are still delivered, unless they were trimmed.
         let deliverable = lane_state.untrimmed..retained;
         let buffered = lane_state.buffer.iter().map(|content| Offset(content.event.offset));
         let buffered = buffered.filter(move |offset| deliverable.contains(offset));
+        let blocked = self.blocked.range(
+            EventPosition { lane, offset: lane_state.untrimmed }..EventPosition { lane, offset: retained },
+        );
         let blocked =
-            self.blocked.range(EventPosition { lane, offset: lane_state.untrimmed }..EventPosition { lane, offset: retained });
-        let blocked = blocked.filter(|(_, blocked)| blocked.content.is_some()).map(|(position, _)| position.offset);
+            blocked.filter(|(_, blocked)| blocked.content.is_some()).map(|(position, _)| position.offset);
         claimed.map(|(offset, _)| offset).chain(buffered).chain(blocked)
     }
 }

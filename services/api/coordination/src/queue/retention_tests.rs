@@ -105,9 +105,14 @@ fn reset_makes_replayed_dead_letters_obsolete() {
         cursor.set(lane(0).origin, Partition(0), Offset(offset));
         cursor
     };
-    let letter = |offset| EventPosition { lane: Lane { stream: DEAD_LETTER_STREAM, ..lane(0) }, offset: Offset(offset) };
-    let obsolete =
-        |queue: &Queue| [0, 1, 2].map(|at| queue.dead_letter_record(DEAD_LETTER_STREAM).is_obsolete(letter(at), position(0, at)));
+    let letter = |offset| EventPosition {
+        lane: Lane { stream: DEAD_LETTER_STREAM, ..lane(0) },
+        offset: Offset(offset),
+    };
+    let obsolete = |queue: &Queue| {
+        [0, 1, 2]
+            .map(|at| queue.dead_letter_record(DEAD_LETTER_STREAM).is_obsolete(letter(at), position(0, at)))
+    };
     let mut queue = queue.reset_to(1, cursor(1));
     assert_eq!(obsolete(&queue), [false, true, true]);
     assert!(

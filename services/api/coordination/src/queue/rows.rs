@@ -14,14 +14,16 @@ use meridian_types::{Cursor, Lane, Offset, Origin, Partition, ProducerId, Stream
 use meridian_wire::{Message as _, v1};
 use v1::stored_job::State;
 
-use super::jobs::{Job, KeyHash, EventPosition, JobState};
-use super::dead_letters::{RedriveCall, DeadLetterStream, DeadLetterBatch, DeadLetters, RedriveResult, Replay};
+use super::dead_letters::{
+    DeadLetterBatch, DeadLetterStream, DeadLetters, RedriveCall, RedriveResult, Replay,
+};
+use super::jobs::{EventPosition, Job, JobState, KeyHash};
 use super::losses::Losses;
-use super::progress::{MAX_CHUNKS, LaneProgress};
+use super::progress::{LaneProgress, MAX_CHUNKS};
 use super::string_pool::StringId;
-use super::{Queue, LaneState};
+use super::{LaneState, Queue};
 use crate::group::Now;
-use crate::queue_settings::{Settings, MAX_DELAY_MS};
+use crate::queue_settings::{MAX_DELAY_MS, Settings};
 use crate::stored::{GroupId, row};
 
 /// Caps the remaining time of a restored lease, as the next constant does for a delay. The clocks of two nodes may
@@ -79,7 +81,12 @@ impl Queue {
     }
 
     /// Settles events and adds jobs from a backup, before any worker runs. Returns how many events are too far ahead to be settled.
-    pub fn restore(&mut self, done: &[(Lane, Range<u64>)], jobs: &[(EventPosition, v1::StoredJob)], now: Now) -> u64 {
+    pub fn restore(
+        &mut self,
+        done: &[(Lane, Range<u64>)],
+        jobs: &[(EventPosition, v1::StoredJob)],
+        now: Now,
+    ) -> u64 {
         let mut repeated = 0;
         for (lane, offsets) in done {
             self.update_lane(*lane, |lane_state| {
@@ -95,7 +102,9 @@ impl Queue {
         self.jobs.clock.update(now);
         for (position, stored) in jobs {
             let mut is_in_window = false;
-            self.update_lane(position.lane, |lane_state| is_in_window = lane_state.progress.is_in_window(position.offset));
+            self.update_lane(position.lane, |lane_state| {
+                is_in_window = lane_state.progress.is_in_window(position.offset)
+            });
             let mut job = Job::new(stored.key.map(KeyHash::new));
             job.is_redriven = self.is_settled(*position);
             job.tries = u16::try_from(stored.tries).unwrap_or(u16::MAX);
@@ -103,7 +112,8 @@ impl Queue {
             if !is_new || !self.jobs.add(*position, job) {
                 continue;
             }
-            let remaining = Duration::from_millis(stored.until_ms.saturating_sub(now.time.0)).min(MAX_RESTORED_DELAY);
+            let remaining =
+                Duration::from_millis(stored.until_ms.saturating_sub(now.time.0)).min(MAX_RESTORED_DELAY);
             let until = self.jobs.clock.to_tick(now.instant + remaining);
             self.jobs.update(position, |job, strings| {
                 job.reason = strings.intern(super::truncate_reason(&stored.reason));
@@ -229,10 +239,14 @@ impl QueueLoader {
             return;
         }
         if let Some(lane) = stored.letter_lane.as_ref().and_then(|lane| Lane::try_from(lane).ok()) {
-            self.queue.redriven_from.insert(position, EventPosition { lane, offset: Offset(stored.letter_offset) });
+            self.queue
+                .redriven_from
+                .insert(position, EventPosition { lane, offset: Offset(stored.letter_offset) });
         }
-        let max_remaining = if stored.state() == State::Delayed { MAX_RESTORED_DELAY } else { MAX_RESTORED_LEASE };
-        let remaining = Duration::from_millis(stored.until_ms.saturating_sub(self.now.time.0)).min(max_remaining);
+        let max_remaining =
+            if stored.state() == State::Delayed { MAX_RESTORED_DELAY } else { MAX_RESTORED_LEASE };
+        let remaining =
+            Duration::from_millis(stored.until_ms.saturating_sub(self.now.time.0)).min(max_remaining);
         let until = self.queue.jobs.clock.to_tick(self.now.instant + remaining);
         let mut job = Job::new(stored.key.map(KeyHash::new));
         (job.lease_id, job.is_redriven) = (stored.number, stored.again);
@@ -302,7 +316,17 @@ impl DeadLetters {
             let stream = redrive_cursor.stream;
             let (count, needs_recount) = (record.dead, record.needs_recount);
             let replays = record.replays.iter().filter_map(replay).collect();
-            Some((stream, DeadLetterStream { count, redrive_cursor, end, replays, needs_recount, ..DeadLetterStream::new(stream) }))
+            Some((
+                stream,
+                DeadLetterStream {
+                    count,
+                    redrive_cursor,
+                    end,
+                    replays,
+                    needs_recount,
+                    ..DeadLetterStream::new(stream)
+                },
+            ))
         };
         let call = |call: &v1::StoredRedrive| RedriveCall {
             id: call.call_id.clone(),

@@ -8,9 +8,9 @@ use meridian_types::{Cursor, Hlc, Partition, StreamId, Timestamp};
 use meridian_wire::v1;
 use v1::get_queued_event_response::State;
 
-use super::jobs::{Job, KeyHash, EventPosition, JobState};
-use super::losses::Loss;
 use super::arrival_times::ArrivalTimes;
+use super::jobs::{EventPosition, Job, JobState, KeyHash};
+use super::losses::Loss;
 use super::string_pool::worker_name;
 use super::{Queue, key_hash};
 use crate::group::Now;
@@ -30,7 +30,8 @@ impl Queue {
     pub fn settled_after_cursor(&self) -> BTreeMap<Partition, u64> {
         let mut settled = BTreeMap::new();
         for (lane, lane_state) in &self.lanes {
-            *settled.entry(lane.partition).or_default() += lane_state.progress.settled_from(lane_state.retained);
+            *settled.entry(lane.partition).or_default() +=
+                lane_state.progress.settled_from(lane_state.retained);
         }
         settled
     }
@@ -118,7 +119,8 @@ impl Queue {
         }
         let buffered = || {
             let buffered = &self.lanes.get(&position.lane)?.buffer;
-            let index = buffered.binary_search_by_key(&position.offset.0, |content| content.event.offset).ok()?;
+            let index =
+                buffered.binary_search_by_key(&position.offset.0, |content| content.event.offset).ok()?;
             key_hash(buffered[index].event.key.as_ref())
         };
         let key = self.blocked.get(&position).map(|blocked| blocked.key).or_else(buffered);
@@ -141,7 +143,9 @@ impl Queue {
             ..v1::GetQueuedEventResponse::default()
         };
         match job.state {
-            JobState::Waiting | JobState::Expired { .. } => waiting_status(self.blocking_event(position, job.key), status),
+            JobState::Waiting | JobState::Expired { .. } => {
+                waiting_status(self.blocking_event(position, job.key), status)
+            }
             JobState::Leased { worker, until } => v1::GetQueuedEventResponse {
                 state: State::Leased.into(),
                 worker: worker_name(self.jobs.text(worker)).to_owned(),
@@ -158,7 +162,10 @@ impl Queue {
     }
 }
 
-fn waiting_status(first: Option<EventPosition>, status: v1::GetQueuedEventResponse) -> v1::GetQueuedEventResponse {
+fn waiting_status(
+    first: Option<EventPosition>,
+    status: v1::GetQueuedEventResponse,
+) -> v1::GetQueuedEventResponse {
     match first {
         None => v1::GetQueuedEventResponse { state: State::Waiting.into(), ..status },
         Some(first) => v1::GetQueuedEventResponse {

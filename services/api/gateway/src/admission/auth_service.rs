@@ -54,10 +54,14 @@ where
         let deadline = grpc_timeout(request.headers()).map(|timeout| Instant::now() + timeout * 4 / 5);
         let gateway = self.gateway.for_call(request.uri().path(), request.headers(), remote_addr);
         let admitted = gateway.admit_call(&request);
-        match admitted.and_then(|admitted| admitted.precheck_publish_quota(request.uri().path()).map(|()| admitted)) {
-            Ok(gateway) => with_bootstrap_check(gateway.with_deadline(deadline), request, |gateway, request| {
-                gateway.dispatch_call(request, &self.service)
-            }),
+        match admitted
+            .and_then(|admitted| admitted.precheck_publish_quota(request.uri().path()).map(|()| admitted))
+        {
+            Ok(gateway) => {
+                with_bootstrap_check(gateway.with_deadline(deadline), request, |gateway, request| {
+                    gateway.dispatch_call(request, &self.service)
+                })
+            }
             Err(error) => Box::pin(std::future::ready(Ok(gateway.reject_call(error)))),
         }
     }

@@ -2,7 +2,9 @@
 
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, Request};
-use meridian_access::{ApiKey, KeyError, KeyId, KeyAuthError, PrincipalKind, Permission, PrincipalName, Resource};
+use meridian_access::{
+    ApiKey, KeyAuthError, KeyError, KeyId, Permission, PrincipalKind, PrincipalName, Resource,
+};
 use meridian_metadata::catalog::Catalog;
 use meridian_tls::CertificateNames;
 use meridian_types::Timestamp;
@@ -186,7 +188,8 @@ mod tests {
 
     #[test]
     fn parses_bearer_key_and_explains_errors() {
-        let parse = |value: &str| bearer_key(&HeaderMap::from_iter([(AUTHORIZATION, value.parse().unwrap())]));
+        let parse =
+            |value: &str| bearer_key(&HeaderMap::from_iter([(AUTHORIZATION, value.parse().unwrap())]));
         let key = ApiKey::new(KeyId(7), [3; 32]).reveal();
         for scheme in ["Bearer", "bearer"] {
             assert_eq!(parse(&format!("{scheme} {key}")).unwrap().map(|key| key.id()), Some(KeyId(7)));

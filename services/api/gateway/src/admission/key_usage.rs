@@ -20,7 +20,8 @@ const MAX_KEYS_PER_COMMAND: usize = 1000;
 /// Queues a use of the key for the catalog, unless its `last_used` time is recent.
 pub fn record_key_use(gateway: &Gateway, state: &Catalog, id: KeyId) {
     let now = gateway.clock().now();
-    let is_recent = |last_used: u64| now.0 < last_used.saturating_add(LAST_USED_RESOLUTION.as_millis() as u64);
+    let is_recent =
+        |last_used: u64| now.0 < last_used.saturating_add(LAST_USED_RESOLUTION.as_millis() as u64);
     let last_used = state.access().key(id).and_then(|key| key.last_used);
     if !last_used.is_some_and(|last_used| is_recent(last_used.0)) {
         gateway.used_keys().insert(id, now, last_used.is_none());

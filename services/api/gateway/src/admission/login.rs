@@ -11,7 +11,7 @@ use meridian_metadata::catalog::Catalog;
 use meridian_types::Timestamp;
 use meridian_wire::ApiError;
 
-use super::credentials::{AuthError, parse_client_principal, authenticate_session};
+use super::credentials::{AuthError, authenticate_session, parse_client_principal};
 use crate::admission::key_usage::record_key_use;
 use crate::gateway::Gateway;
 use crate::gateway::caller::SessionCredential;
@@ -59,11 +59,21 @@ impl Gateway {
     ///
     /// # Errors
     /// UNAUTHENTICATED if the name is not a valid client principal. NOT_READY.
-    pub fn log_in_with_certificate(&self, name: &str, remote_addr: SocketAddr) -> Result<PrincipalName, ApiError> {
+    pub fn log_in_with_certificate(
+        &self,
+        name: &str,
+        remote_addr: SocketAddr,
+    ) -> Result<PrincipalName, ApiError> {
         let result = parse_client_principal(name).and_then(|caller| {
-            authenticate_session(&self.catalog().state(), self.clock().now(), &SessionCredential::Certificate(caller))
+            authenticate_session(
+                &self.catalog().state(),
+                self.clock().now(),
+                &SessionCredential::Certificate(caller),
+            )
         });
-        result.map(|(principal, _)| principal).map_err(|auth_error| self.reject_login(auth_error, remote_addr))
+        result
+            .map(|(principal, _)| principal)
+            .map_err(|auth_error| self.reject_login(auth_error, remote_addr))
     }
 
     /// Records a failed login for the audit stream and returns the error for the client.

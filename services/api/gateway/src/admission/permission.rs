@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{HeaderMap, Request};
-use meridian_access::{Requirement, PrincipalName, Resource, Scope, requirement_for};
+use meridian_access::{PrincipalName, Requirement, Resource, Scope, requirement_for};
 use meridian_types::{StreamName, TenantName};
 use meridian_wire::{ApiError, PRINCIPAL_KEY, Reason};
 use parking_lot::Mutex;
@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use super::credentials::{AuthError, authenticate, revalidate};
 use crate::admission::key_usage::record_key_use;
 use crate::gateway::Gateway;
-use crate::gateway::caller::{Caller, AuthenticatedCaller, AuthMethod};
+use crate::gateway::caller::{AuthMethod, AuthenticatedCaller, Caller};
 use meridian_transport::connections::Connection;
 
 /// Interval at which an open call is authorized again.
@@ -54,7 +54,9 @@ impl Gateway {
         match name {
             Some(name) => self.admit_principal(path, name, AuthMethod::Forwarded, None),
             // Nodes also call each other on their own behalf, but only methods that need no permission.
-            None if requirement_for(path) == Some(Requirement::Authenticated) => Ok(self.on_behalf_of(Caller::Internal)),
+            None if requirement_for(path) == Some(Requirement::Authenticated) => {
+                Ok(self.on_behalf_of(Caller::Internal))
+            }
             None => Err(ApiError::new(
                 Reason::Unauthenticated,
                 "the forwarding node did not identify the principal of this request; set `auth.required` \
@@ -81,7 +83,13 @@ impl Gateway {
                 format!("cannot call {path}: this method is not available to any principal"),
             ));
         };
-        let caller = AuthenticatedCaller { principal, auth_method: method, connection, needs, last_resource: Mutex::new(None) };
+        let caller = AuthenticatedCaller {
+            principal,
+            auth_method: method,
+            connection,
+            needs,
+            last_resource: Mutex::new(None),
+        };
         let admitted = self.on_behalf_of(Caller::Authenticated(Arc::new(caller)));
         if matches!(needs, Requirement::Permission(_, Scope::Cluster)) {
             admitted.authorize(&Resource::Cluster)?;

@@ -67,7 +67,9 @@ impl Gateway {
         let mut tenants: Vec<TenantName> = match state.access().grants().tenants_of(principal) {
             Some(tenants) => tenants,
             // Prefer `default`, so that the choice does not change when other tenants are created.
-            None if state.tenant_by_name(&TenantName::default()).is_some() => return Ok(TenantName::default()),
+            None if state.tenant_by_name(&TenantName::default()).is_some() => {
+                return Ok(TenantName::default());
+            }
             None => {
                 // The system tenant is never chosen implicitly.
                 let names = state.tenants_after(None).map(|row| &row.name);
@@ -144,7 +146,9 @@ impl Gateway {
         id: u64,
     ) -> Result<(Principal, Arc<StreamRow>), ApiError> {
         let (principal, name) = self.authorize_stream(stream)?;
-        Box::pin(self.catalog().confirm_current()).await.map_err(|cause| lookup_unavailable(&name, &cause))?;
+        Box::pin(self.catalog().confirm_current())
+            .await
+            .map_err(|cause| lookup_unavailable(&name, &cause))?;
         let row = self.local_stream(&principal, &name)?;
         check_stream_id(&row, id).map(|()| (principal, row))
     }
@@ -184,7 +188,10 @@ impl Gateway {
     }
 
     /// Authorizes the call on a stream without looking the stream up. Returns the principal and the stream name.
-    pub fn authorize_stream(&self, stream: Option<&v1::StreamRef>) -> Result<(Principal, StreamName), ApiError> {
+    pub fn authorize_stream(
+        &self,
+        stream: Option<&v1::StreamRef>,
+    ) -> Result<(Principal, StreamName), ApiError> {
         let (tenant, name) = self.parse_stream_ref(stream)?;
         self.authorize(&Resource::Stream(tenant.clone(), name.clone()))?;
         Ok((self.principal_for_tenant(tenant)?, name))
@@ -222,7 +229,8 @@ impl Gateway {
         for extent in
             self.reads().extents(stream, self.reads().shards_of_stream(&deletion.stream), None).await?
         {
-            let first = deletion.first_stray_offset(extent.lane).map_or(extent.end, |first| first.max(extent.start));
+            let first =
+                deletion.first_stray_offset(extent.lane).map_or(extent.end, |first| first.max(extent.start));
             cursor.set(extent.lane.origin, extent.lane.partition, first);
         }
         Ok(cursor)
@@ -231,7 +239,10 @@ impl Gateway {
     /// Returns a deleted stream whose deletion is not settled yet.
     pub fn deleted_stream(&self, stream: StreamId) -> Result<Arc<StreamRow>, ApiError> {
         let state = self.catalog().state();
-        state.deletion(stream).map(|deletion| deletion.stream.clone()).ok_or_else(|| no_pending_deletion(stream))
+        state
+            .deletion(stream)
+            .map(|deletion| deletion.stream.clone())
+            .ok_or_else(|| no_pending_deletion(stream))
     }
 
     /// Like `deleted_stream`, but also checks the stream name that the caller gave.
@@ -318,8 +329,10 @@ fn check_stream_id(row: &StreamRow, id: u64) -> Result<(), ApiError> {
 /// Returns the error for a deleted stream whose name was reused. Publishers use its details to switch to the new
 /// stream.
 pub(crate) fn recreated_error(row: &StreamRow, requested_id: StreamId) -> ApiError {
-    let message =
-        format!("stream {} was deleted and created again: its id is now {}, not {requested_id}", row.name, row.id);
+    let message = format!(
+        "stream {} was deleted and created again: its id is now {}, not {requested_id}",
+        row.name, row.id
+    );
     ApiError::new(Reason::StreamRecreated, message)
         .with("stream_id", row.id)
         .with("partitions", row.settings.partitions)
@@ -331,8 +344,9 @@ mod tests {
 
     #[test]
     fn suggests_stream_name_for_regional_topic() {
-        let remedy =
-            |name: &str| missing_stream_hint(&TenantName::default(), &StreamName::new(name).unwrap(), &["us", "eu"]);
+        let remedy = |name: &str| {
+            missing_stream_hint(&TenantName::default(), &StreamName::new(name).unwrap(), &["us", "eu"])
+        };
         let topic = remedy("eu.orders");
         assert!(topic.contains("Kafka topic") && topic.contains("region eu"), "{topic}");
         assert!(topic.contains("use the stream name orders") && !topic.contains("create"), "{topic}");

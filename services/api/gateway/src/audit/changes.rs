@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, Full, StreamBody};
-use meridian_access::{AuditEvent, AuditStage, RpcMethod, KeyId, Resource, ResourceError};
+use meridian_access::{AuditEvent, AuditStage, KeyId, Resource, ResourceError, RpcMethod};
 use meridian_types::NodeId;
 use meridian_wire::audit::{self, RequestResource, RequestSummary};
 use meridian_wire::{ApiError, GRPC_PREFIX_BYTES, NODE_KEY, REQUEST_ID_KEY, Reason};
@@ -106,7 +106,11 @@ impl Gateway {
     }
 
     /// Passes an admitted call to a service built for its caller, and audits the call if it is a change.
-    pub(crate) fn dispatch_call<S>(self, request: Request<Body>, service: impl Fn(Self) -> S) -> ResponseFuture
+    pub(crate) fn dispatch_call<S>(
+        self,
+        request: Request<Body>,
+        service: impl Fn(Self) -> S,
+    ) -> ResponseFuture
     where
         S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future = ResponseFuture>,
         S: Send + 'static,
@@ -161,8 +165,9 @@ impl Gateway {
             CallOutcome::from_response(call, response).await
         };
         // Spawned so that the change completes and its outcome is recorded even if the caller disconnects.
-        let result =
-            tokio::spawn(async move { self.run_audited(event, response, |(call_outcome, _)| call_outcome.clone()).await });
+        let result = tokio::spawn(async move {
+            self.run_audited(event, response, |(call_outcome, _)| call_outcome.clone()).await
+        });
         let result = result.await.unwrap_or_else(|error| {
             Err(ApiError::new(Reason::Internal, format!("the change was interrupted: {error}")))
         });
@@ -202,7 +207,8 @@ impl Gateway {
             }
             RequestResource::Organisation(name) => self.authorize_org_owner(&state, name)?,
             RequestResource::Grant(resource) => {
-                let invalid = |error: ResourceError| ApiError::new(Reason::InvalidArgument, error.to_string());
+                let invalid =
+                    |error: ResourceError| ApiError::new(Reason::InvalidArgument, error.to_string());
                 self.authorize(&resource.parse::<Resource>().map_err(invalid)?)?;
             }
         }
@@ -268,10 +274,14 @@ mod tests {
         let (outcome, message) = outcome_of(drain, Status::from(error).into_http()).await;
         assert_eq!((outcome.as_str(), message.chars().count()), ("CATALOG_REFUSED", MAX_MESSAGE_CHARS + 1));
         let unknown = Status::unimplemented("no");
-        assert_eq!(outcome_of(drain, unknown.clone().into_http()).await, ("Unimplemented".into(), "no".into()));
+        assert_eq!(
+            outcome_of(drain, unknown.clone().into_http()).await,
+            ("Unimplemented".into(), "no".into())
+        );
         assert_eq!(outcome_of(drain, Response::new(Body::empty())).await, ("OK".into(), String::new()));
         // The status may also arrive in the trailers.
-        let trailer_error = buffered_body(Bytes::new(), Some(unknown.into_http::<()>().into_parts().0.headers));
+        let trailer_error =
+            buffered_body(Bytes::new(), Some(unknown.into_http::<()>().into_parts().0.headers));
         assert_eq!(outcome_of(drain, Response::new(trailer_error)).await.0, "Unimplemented");
     }
 

@@ -97,7 +97,8 @@ impl Gateway {
 
     /// Records that the admin listener denied a request for a path such as `/metrics`.
     pub fn record_admin_denial(&self, path: &str, remote_addr: std::net::SocketAddr, error: &ApiError) {
-        let event = self.for_call(path, &http::HeaderMap::new(), Some(remote_addr)).audit_event(AuditStage::Refused);
+        let event =
+            self.for_call(path, &http::HeaderMap::new(), Some(remote_addr)).audit_event(AuditStage::Refused);
         self.queue_denial(AuditEvent { call: Some(path.to_owned()), ..event }, error);
     }
 
@@ -158,7 +159,9 @@ impl Gateway {
     fn publish_audit(&self, records: Vec<Bytes>, timeout: Duration) -> BoxFuture<'_, Result<(), ApiError>> {
         Box::pin(async move {
             let row = self.open_audit().await?;
-            publish_system_events(self, &row, records.into_iter().map(to_stream_event).collect(), timeout).await.map(drop)
+            publish_system_events(self, &row, records.into_iter().map(to_stream_event).collect(), timeout)
+                .await
+                .map(drop)
         })
     }
 
@@ -259,7 +262,8 @@ impl Gateway {
             return Ok(());
         }
         let state = self.catalog().state();
-        let backlog = state.pending_audit_events().take(MAX_BATCH_RECORDS).map(|(number, json)| (number, json.clone()));
+        let backlog =
+            state.pending_audit_events().take(MAX_BATCH_RECORDS).map(|(number, json)| (number, json.clone()));
         let (numbers, records): (Vec<u64>, Vec<Bytes>) = backlog.unzip();
         self.publish_audit(records, BACKGROUND_WRITE_TIMEOUT).await?;
         // If this fails, the records are published again. Readers deduplicate them by id and stage.

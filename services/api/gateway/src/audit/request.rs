@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use meridian_access::{RpcMethod, KeyId, PrincipalName};
+use meridian_access::{KeyId, PrincipalName, RpcMethod};
 use meridian_metadata::catalog::{Billing, Catalog};
 use meridian_types::{Cursor, StreamId, TenantName};
 use meridian_wire::audit::{RequestSummary, summarise_request};
@@ -95,8 +95,9 @@ fn add_computed_values(
         }
         "MoveShard" => {
             let v1::MoveShardRequest { origin, number, .. } = decode(message)?;
-            let row =
-                meridian_wire::parse_origin(origin.as_ref()).ok().and_then(|origin| catalog.region(origin.region));
+            let row = meridian_wire::parse_origin(origin.as_ref())
+                .ok()
+                .and_then(|origin| catalog.region(origin.region));
             *target = format!("shard {}/{number}", row.map_or("?", |row| row.name.as_str()));
         }
         "SetReplication" => *target = format!("region {region}"),
@@ -454,7 +455,12 @@ mod tests {
                 .any(|verb| call.method().starts_with(verb));
             // What has no field says false.
             let reports_noop = is_unchanged(call.path, Bytes::new()).unwrap();
-            assert_eq!(reports_noop, creates_or_deletes && !EXCEPTIONS.contains(&call.method()), "{}", call.name());
+            assert_eq!(
+                reports_noop,
+                creates_or_deletes && !EXCEPTIONS.contains(&call.method()),
+                "{}",
+                call.name()
+            );
         }
         let create = RpcMethod::from_path("/meridian.v1.GroupService/CreateGroup").unwrap();
         let existed = v1::CreateGroupResponse { group: None, existed: true };

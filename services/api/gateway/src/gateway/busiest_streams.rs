@@ -117,7 +117,11 @@ impl BusiestStreams {
         let free_slots = MAX_STREAM_SERIES.saturating_sub(exported.len());
         for (rank, (id, load)) in candidates.into_iter().enumerate() {
             if rank >= free_slots {
-                let Some((least_busy, _)) = exported.pop().filter(|(_, a_load)| load > REPLACEMENT_FACTOR * a_load) else { return };
+                let Some((least_busy, _)) =
+                    exported.pop().filter(|(_, a_load)| load > REPLACEMENT_FACTOR * a_load)
+                else {
+                    return;
+                };
                 self.set_exported(least_busy, false);
                 removed.push(least_busy);
             }

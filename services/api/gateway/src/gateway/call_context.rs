@@ -24,7 +24,8 @@ pub struct CallContext {
 impl CallContext {
     /// Creates the context for a call. `id` must be random.
     pub fn new(path: &str, headers: &HeaderMap, remote_addr: Option<SocketAddr>, id: u128) -> Self {
-        let client_request_id = headers.get(REQUEST_ID_KEY).filter(|value| is_valid_request_id(value.as_bytes())).cloned();
+        let client_request_id =
+            headers.get(REQUEST_ID_KEY).filter(|value| is_valid_request_id(value.as_bytes())).cloned();
         Self { call: RpcMethod::from_path(path), remote_addr, id, client_request_id }
     }
 
@@ -50,13 +51,16 @@ mod tests {
     #[test]
     fn uses_client_request_id_only_if_valid() {
         let request_id_for = |client_request_id: &[u8]| {
-            let headers = [(REQUEST_ID_KEY.parse().unwrap(), HeaderValue::from_bytes(client_request_id).unwrap())];
+            let headers =
+                [(REQUEST_ID_KEY.parse().unwrap(), HeaderValue::from_bytes(client_request_id).unwrap())];
             let context = CallContext::new("/x", &headers.into_iter().collect(), None, 7);
             context.request_id().unwrap()
         };
         let generated_id = format!("{:032x}", 7);
         assert_eq!(request_id_for(b"4bf92f35-77b3/1"), "4bf92f35-77b3/1");
-        for invalid_id in [&b""[..], b"two words", b"tab\tbed", b"\xff\xfe", &[b'x'; MAX_REQUEST_ID_BYTES + 1]] {
+        for invalid_id in
+            [&b""[..], b"two words", b"tab\tbed", b"\xff\xfe", &[b'x'; MAX_REQUEST_ID_BYTES + 1]]
+        {
             assert_eq!(request_id_for(invalid_id), generated_id.as_str(), "{invalid_id:?}");
         }
     }

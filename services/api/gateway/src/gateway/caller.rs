@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use meridian_access::{KeyId, Requirement, PrincipalName, Resource};
+use meridian_access::{KeyId, PrincipalName, Requirement, Resource};
 use parking_lot::Mutex;
 
 use meridian_transport::connections::Connection;

@@ -46,7 +46,8 @@ mod tests {
 
     #[tokio::test]
     async fn many_readers_or_a_stuck_one_do_not_block_other_tasks() {
-        let (scheduler, completed) = (Arc::new(DeliveryScheduler(Semaphore::new(1))), Arc::new(Mutex::new(Vec::new())));
+        let (scheduler, completed) =
+            (Arc::new(DeliveryScheduler(Semaphore::new(1))), Arc::new(Mutex::new(Vec::new())));
         let spawn_reader = |number: u32| {
             let (scheduler, completed) = (scheduler.clone(), completed.clone());
             tokio::spawn(async move {

@@ -54,7 +54,8 @@ impl DenialEntry {
     /// Whether no event for this key was written within the aggregation window.
     fn is_window_over(&self, now: Timestamp) -> bool {
         // The clock may have been set back.
-        self.written_at.is_none_or(|written| now < written || now.0 >= written.0.saturating_add(AGGREGATION_WINDOW_MS))
+        self.written_at
+            .is_none_or(|written| now < written || now.0 >= written.0.saturating_add(AGGREGATION_WINDOW_MS))
     }
 }
 
@@ -76,7 +77,8 @@ impl DenialAggregator {
             let AuditEvent { id, stage, time_ms, node, region, count, .. } = event;
             event = AuditEvent { id, stage, time_ms, node, region, count, ..AuditEvent::default() };
         }
-        let (count, written_at) = self.entries.get(&key).map_or((0, None), |entry| (entry.count, entry.written_at));
+        let (count, written_at) =
+            self.entries.get(&key).map_or((0, None), |entry| (entry.count, entry.written_at));
         let count = count + event.count;
         self.entries.insert(key, DenialEntry { event, count, written_at });
     }
@@ -86,8 +88,13 @@ impl DenialAggregator {
         self.refilled_at = self.refilled_at.min(now);
         let refilled = (now.0 - self.refilled_at.0) / REFILL_INTERVAL_MS;
         self.spent_tokens = self.spent_tokens.saturating_sub(refilled);
-        self.refilled_at = if self.spent_tokens == 0 { now } else { Timestamp(self.refilled_at.0 + refilled * REFILL_INTERVAL_MS) };
-        let mut due: Vec<&mut DenialEntry> = self.entries.values_mut().filter(|entry| entry.is_due(now)).collect();
+        self.refilled_at = if self.spent_tokens == 0 {
+            now
+        } else {
+            Timestamp(self.refilled_at.0 + refilled * REFILL_INTERVAL_MS)
+        };
+        let mut due: Vec<&mut DenialEntry> =
+            self.entries.values_mut().filter(|entry| entry.is_due(now)).collect();
         // New keys come first, then those that have waited longest.
         due.sort_by_key(|entry| entry.written_at);
         let available = usize::try_from(BURST_EVENTS - self.spent_tokens).unwrap_or(0);
@@ -179,7 +186,9 @@ mod tests {
     #[test]
     fn recovers_after_clock_moves_back() {
         let mut denials = DenialAggregator::default();
-        let record_many = |denials: &mut DenialAggregator| (0..200).for_each(|principal_id| denials.record(denial(principal_id, 1)));
+        let record_many = |denials: &mut DenialAggregator| {
+            (0..200).for_each(|principal_id| denials.record(denial(principal_id, 1)))
+        };
         record_many(&mut denials);
         assert_eq!(denials.take_due(Timestamp(1_000_000_000)).len(), 100);
         record_many(&mut denials);

@@ -1,15 +1,15 @@
 //! The state of the gateway: limits shared by all clients, quotas, and the context of the current call.
 
-pub mod shared_readers;
 pub mod budgets;
 pub(crate) mod busiest_streams;
+pub(crate) mod call_context;
 pub mod caller;
 mod delivery_scheduler;
+pub(crate) mod denials;
 pub(crate) mod partition_increases;
-pub(crate) mod call_context;
 pub mod producer_ids;
 pub mod quota_table;
-pub(crate) mod denials;
+pub mod shared_readers;
 pub mod stream_counts;
 pub(crate) mod subscriber_slots;
 pub mod usage_counters;
@@ -27,15 +27,15 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::{Response, Status};
 
-use self::shared_readers::SharedReaders;
 use self::budgets::Budgets;
+use self::call_context::CallContext;
 use self::caller::Caller;
 use self::delivery_scheduler::DeliveryScheduler;
+use self::denials::DenialAggregator;
 use self::partition_increases::PartitionIncreases;
-use self::call_context::CallContext;
 use self::producer_ids::ProducerIds;
 use self::quota_table::QuotaTable;
-use self::denials::DenialAggregator;
+use self::shared_readers::SharedReaders;
 use self::stream_counts::StreamCounts;
 use self::subscriber_slots::SubscriberSlots;
 use self::usage_counters::UsageCounters;
@@ -108,7 +108,11 @@ impl Gateway {
     pub fn new(reads: Reads, config: GatewayConfig) -> Self {
         let budgets = Budgets::new(config.request_bytes, config.delivery_bytes, config.latest_by_key_bytes);
         let inner = Inner {
-            metering: MeteringLayer::new(config.max_requests, budgets.requests.clone(), reads.metrics().clone()),
+            metering: MeteringLayer::new(
+                config.max_requests,
+                budgets.requests.clone(),
+                reads.metrics().clone(),
+            ),
             budgets,
             producer_ids: ProducerIds::new(reads.local_node().node, reads.local_node().boot),
             subscriber_slots: SubscriberSlots::new(config.max_subscribers, reads.metrics().clone()),

@@ -60,13 +60,15 @@ impl PartitionIncreases {
             increases.retain(|_, increase| !increase.is_propagated);
         }
         let partitions = row.settings.partitions;
-        let new_increase = || PartitionIncrease { partitions, revision, first_seen_at: now, is_propagated: false };
+        let new_increase =
+            || PartitionIncrease { partitions, revision, first_seen_at: now, is_propagated: false };
         let increase = increases.entry(row.id).or_insert_with(new_increase);
         if increase.partitions < partitions {
             *increase = new_increase();
         }
-        increase.is_propagated =
-            increase.is_propagated || now >= increase.first_seen_at + PROPAGATION_TIMEOUT || have_applied(increase.revision);
+        increase.is_propagated = increase.is_propagated
+            || now >= increase.first_seen_at + PROPAGATION_TIMEOUT
+            || have_applied(increase.revision);
         increase.is_propagated
     }
 
@@ -113,7 +115,10 @@ mod tests {
         let increased_again = row(1, 9, &[4, 8]);
         assert!(!is_propagated(&increased_again, 14, now, 13));
         assert!(!is_propagated(&increased_again, 14, now + PROPAGATION_TIMEOUT / 2, 13));
-        assert!(is_propagated(&increased_again, 14, now + PROPAGATION_TIMEOUT, 13), "one node alone holds nobody up");
+        assert!(
+            is_propagated(&increased_again, 14, now + PROPAGATION_TIMEOUT, 13),
+            "one node alone holds nobody up"
+        );
         // An outdated row is not a new increase.
         assert!(is_propagated(&increased, 14, now, 13));
     }
@@ -126,7 +131,10 @@ mod tests {
         assert!(increases.is_in_retry_window(&once, now), "not met yet");
         observe(&once, now);
         let later = now + RETRY_WINDOW;
-        assert!(increases.is_in_retry_window(&once, later - POLL_INTERVAL) && !increases.is_in_retry_window(&once, later));
+        assert!(
+            increases.is_in_retry_window(&once, later - POLL_INTERVAL)
+                && !increases.is_in_retry_window(&once, later)
+        );
         observe(&twice, later);
         assert!(increases.is_in_retry_window(&twice, later));
         assert!(!increases.is_in_retry_window(&twice, later + RETRY_WINDOW));
@@ -140,6 +148,10 @@ mod tests {
             assert!(increases.check_propagated(&row(id, 8, &[4]), 1, now, |_| true));
         }
         let entries = increases.0.lock();
-        assert!(entries.len() <= MAX_CACHED_STREAMS + 1 && entries.contains_key(&StreamId(0)), "{}", entries.len());
+        assert!(
+            entries.len() <= MAX_CACHED_STREAMS + 1 && entries.contains_key(&StreamId(0)),
+            "{}",
+            entries.len()
+        );
     }
 }

@@ -57,7 +57,12 @@ pub struct QuotaTable {
 impl Default for QuotaTable {
     fn default() -> Self {
         let throttled_budget = ByteBudget::new(THROTTLED_BATCH_BYTES);
-        Self { accounts: ArcSwap::default(), started_at: Instant::now(), peer_demands: Mutex::default(), throttled_budget }
+        Self {
+            accounts: ArcSwap::default(),
+            started_at: Instant::now(),
+            peer_demands: Mutex::default(),
+            throttled_budget,
+        }
     }
 }
 

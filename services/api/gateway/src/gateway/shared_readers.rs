@@ -52,7 +52,8 @@ impl SharedReaders {
             return stream_readers;
         }
         streams.retain(|_, stream_readers| stream_readers.strong_count() > 0);
-        let stream_readers = Arc::new(StreamReaders { caches: RwLock::default(), budget: self.budget.clone() });
+        let stream_readers =
+            Arc::new(StreamReaders { caches: RwLock::default(), budget: self.budget.clone() });
         streams.insert(stream, Arc::downgrade(&stream_readers));
         stream_readers
     }
@@ -113,11 +114,20 @@ impl StreamReaders {
         max_bytes: usize,
         out: &mut Vec<u8>,
     ) -> CopiedResponses {
-        self.caches.read().get(&key).map_or_else(CopiedResponses::default, |cached| cached.copy(batches, max_bytes, out))
+        self.caches
+            .read()
+            .get(&key)
+            .map_or_else(CopiedResponses::default, |cached| cached.copy(batches, max_bytes, out))
     }
 
     /// Caches a batch's responses and their credit. Does nothing if they are too large or the budget is exhausted.
-    pub fn cache_responses(&self, key: (Lane, ResponseForm), batch: (Offset, Offset), responses: &[u8], credit: u64) {
+    pub fn cache_responses(
+        &self,
+        key: (Lane, ResponseForm),
+        batch: (Offset, Offset),
+        responses: &[u8],
+        credit: u64,
+    ) {
         if responses.len() > MAX_ENTRY_BYTES {
             return;
         }
@@ -147,7 +157,9 @@ impl LaneCache {
             return;
         }
         let position = last.map_or(0, |last| last.position + last.bytes as u64);
-        while self.batches.len() == LANE_CACHE_BATCHES || self.responses.len() + responses.len() > LANE_CACHE_BYTES {
+        while self.batches.len() == LANE_CACHE_BATCHES
+            || self.responses.len() + responses.len() > LANE_CACHE_BYTES
+        {
             let Some(oldest) = self.batches.pop_front() else { break };
             drop(self.responses.drain(..oldest.bytes));
         }
@@ -204,7 +216,11 @@ mod tests {
     }
 
     /// Returns the cached responses for one batch, if any.
-    fn cached_responses(stream_readers: &StreamReaders, key: (Lane, ResponseForm), batch: (u64, u64)) -> Option<Vec<u8>> {
+    fn cached_responses(
+        stream_readers: &StreamReaders,
+        key: (Lane, ResponseForm),
+        batch: (u64, u64),
+    ) -> Option<Vec<u8>> {
         let mut responses = Vec::new();
         let batch = (Offset(batch.0), Offset(batch.1));
         let copied = stream_readers.copy_cached(key, [batch].into_iter(), usize::MAX, &mut responses);
@@ -217,7 +233,10 @@ mod tests {
         let shared_readers = SharedReaders::default();
         let mut readers: Vec<_> = (1..MIN_READERS_TO_SHARE).map(|_| shared_readers.join(STREAM)).collect();
         let other = shared_readers.join(StreamId(2));
-        assert_eq!((readers[0].reader_count(), readers[0].should_share(), other.reader_count()), (MIN_READERS_TO_SHARE - 1, false, 1));
+        assert_eq!(
+            (readers[0].reader_count(), readers[0].should_share(), other.reader_count()),
+            (MIN_READERS_TO_SHARE - 1, false, 1)
+        );
         readers.push(shared_readers.join(STREAM));
         assert!(readers[0].should_share() && !other.should_share());
 
@@ -225,14 +244,21 @@ mod tests {
         assert_eq!(shared_readers.budget.used(), LANE_CACHE_MEMORY);
         drop(readers);
         assert_eq!(shared_readers.budget.used(), 0);
-        assert_eq!(cached_responses(&shared_readers.join(STREAM), (lane(0), ResponseForm::Batches), (0, 1)), None);
+        assert_eq!(
+            cached_responses(&shared_readers.join(STREAM), (lane(0), ResponseForm::Batches), (0, 1)),
+            None
+        );
         assert_eq!(shared_readers.streams.lock().len(), 2, "its place is used again");
     }
 
     #[test]
     fn caches_per_lane_and_form() {
         let stream_readers = SharedReaders::default().join(STREAM);
-        let keys = [(lane(0), ResponseForm::Batches), (lane(0), ResponseForm::Events), (lane(1), ResponseForm::Batches)];
+        let keys = [
+            (lane(0), ResponseForm::Batches),
+            (lane(0), ResponseForm::Events),
+            (lane(1), ResponseForm::Batches),
+        ];
         for (key, responses) in keys.into_iter().zip([&b"one"[..], b"two", b"three"]) {
             assert_eq!(cached_responses(&stream_readers, key, (5, 7)), None);
             stream_readers.cache_responses(key, (Offset(5), Offset(7)), responses, 1);
@@ -251,8 +277,14 @@ mod tests {
         let shared_readers = SharedReaders::default();
         let stream_readers = shared_readers.join(STREAM);
         let key = (lane(0), ResponseForm::Batches);
-        for (len, max_batches) in [(0, LANE_CACHE_BATCHES), (MAX_ENTRY_BYTES, LANE_CACHE_BYTES / MAX_ENTRY_BYTES)] {
-            let from = stream_readers.caches.read().get(&key).map_or(0, |cache| cache.batches.back().unwrap().next.0);
+        for (len, max_batches) in
+            [(0, LANE_CACHE_BATCHES), (MAX_ENTRY_BYTES, LANE_CACHE_BYTES / MAX_ENTRY_BYTES)]
+        {
+            let from = stream_readers
+                .caches
+                .read()
+                .get(&key)
+                .map_or(0, |cache| cache.batches.back().unwrap().next.0);
             for at in from..from + 2 * LANE_CACHE_BATCHES as u64 {
                 stream_readers.cache_responses(key, (Offset(at), Offset(at + 1)), &vec![1; len], 1);
             }
@@ -262,11 +294,25 @@ mod tests {
             let capacity = cache.responses.capacity() + cache.batches.capacity() * size_of::<CachedBatch>();
             assert_eq!(capacity as u64, LANE_CACHE_MEMORY);
         }
-        stream_readers.cache_responses((lane(1), ResponseForm::Batches), (Offset(0), Offset(1)), &vec![1; MAX_ENTRY_BYTES + 1], 1);
-        assert_eq!(cached_responses(&stream_readers, (lane(1), ResponseForm::Batches), (0, 1)), None, "it is too long");
+        stream_readers.cache_responses(
+            (lane(1), ResponseForm::Batches),
+            (Offset(0), Offset(1)),
+            &vec![1; MAX_ENTRY_BYTES + 1],
+            1,
+        );
+        assert_eq!(
+            cached_responses(&stream_readers, (lane(1), ResponseForm::Batches), (0, 1)),
+            None,
+            "it is too long"
+        );
 
         for partition in 0..1000 {
-            stream_readers.cache_responses((lane(partition), ResponseForm::Events), (Offset(0), Offset(1)), b"1", 1);
+            stream_readers.cache_responses(
+                (lane(partition), ResponseForm::Events),
+                (Offset(0), Offset(1)),
+                b"1",
+                1,
+            );
         }
         assert!(shared_readers.budget.used() <= RESPONSE_CACHE_BYTES);
         let lanes = stream_readers.caches.read().len() as u64;
@@ -295,7 +341,8 @@ mod tests {
                 let mut output = vec![7];
                 let requested = history[from..].iter().map(|(batch, _)| *batch);
                 let copied = stream_readers.copy_cached(key, requested, max_bytes, &mut output);
-                let expected = history[from..from + copied.batches].iter().map(|(_, responses)| &responses[..]);
+                let expected =
+                    history[from..from + copied.batches].iter().map(|(_, responses)| &responses[..]);
                 let expected: Vec<u8> = expected.collect::<Vec<_>>().concat();
                 assert_eq!((output[0], &output[1..]), (7, &expected[..]), "seed {seed}, round {round}");
                 assert_eq!(copied.credit, expected.len() as u64);

@@ -81,7 +81,11 @@ struct ExportState {
 
 impl Default for StreamCounts {
     fn default() -> Self {
-        let export_state = ExportState { exported_at: Instant::now(), busiest: BusiestStreams::default(), labels: HashMap::new() };
+        let export_state = ExportState {
+            exported_at: Instant::now(),
+            busiest: BusiestStreams::default(),
+            labels: HashMap::new(),
+        };
         Self {
             chunks: (0..MAX_CHUNKS).map(|_| OnceLock::new()).collect(),
             overflow: StreamCounters::default(),
@@ -96,7 +100,10 @@ impl StreamCounts {
         let index = (stream.0 % STREAMS_PER_CHUNK as u64) as usize;
         let first_stream_id = stream.0 - index as u64;
         let chunk_index = (first_stream_id / STREAMS_PER_CHUNK as u64) as usize % MAX_CHUNKS;
-        let new_chunk = || CounterChunk { first_stream_id, counts: (0..STREAMS_PER_CHUNK).map(|_| StreamCounters::default()).collect() };
+        let new_chunk = || CounterChunk {
+            first_stream_id,
+            counts: (0..STREAMS_PER_CHUNK).map(|_| StreamCounters::default()).collect(),
+        };
         let chunk = self.chunks[chunk_index].get_or_init(new_chunk);
         if chunk.first_stream_id == first_stream_id { &chunk.counts[index] } else { &self.overflow }
     }

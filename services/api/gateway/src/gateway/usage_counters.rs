@@ -11,7 +11,7 @@ use meridian_shard::{Ack, Rejection};
 use meridian_types::{StreamId, TenantId};
 use parking_lot::Mutex;
 
-use super::caller::{Caller, AuthenticatedCaller};
+use super::caller::{AuthenticatedCaller, Caller};
 
 /// Number of stripes. Any further threads share them.
 const STRIPES: usize = 64;
@@ -92,7 +92,10 @@ pub struct UsageCounters {
 
 impl Default for UsageCounters {
     fn default() -> Self {
-        Self { stripes: (0..STRIPES).map(|_| Stripe::default()).collect(), is_enabled: AtomicBool::new(false) }
+        Self {
+            stripes: (0..STRIPES).map(|_| Stripe::default()).collect(),
+            is_enabled: AtomicBool::new(false),
+        }
     }
 }
 

@@ -55,7 +55,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn notifies_first_use_once_while_pending() {
         let keys = UsedKeys::default();
-        let is_notified = async || tokio::time::timeout(Duration::from_secs(1), keys.until_first_use()).await.is_ok();
+        let is_notified =
+            async || tokio::time::timeout(Duration::from_secs(1), keys.until_first_use()).await.is_ok();
         keys.insert(KeyId(1), Timestamp(5), false);
         assert!(!is_notified().await, "its last use is known, and old");
         keys.insert(KeyId(2), Timestamp(6), true);

@@ -106,7 +106,8 @@ impl CheckedBatch {
     /// Returns the record of this batch that is retained until its shard replies.
     pub fn to_sent(&self, gateway: &Gateway) -> SentBatch {
         let Self { publish, info, started, regions, .. } = self;
-        SentBatch::new(publish.stream, info, &publish.batch, *started, gateway.traces()).with_regions(*regions)
+        SentBatch::new(publish.stream, info, &publish.batch, *started, gateway.traces())
+            .with_regions(*regions)
     }
 }
 
@@ -286,7 +287,9 @@ impl Gateway {
             match self.try_enqueue(batch).await {
                 Ok(queued) => return Ok(queued),
                 Err(EnqueueError::Rejected(error)) => return Err(error),
-                Err(EnqueueError::NoLeader(unqueued)) if Instant::now() < election_deadline.min(unqueued.deadline) => {
+                Err(EnqueueError::NoLeader(unqueued))
+                    if Instant::now() < election_deadline.min(unqueued.deadline) =>
+                {
                     batch = *unqueued
                 }
                 Err(EnqueueError::NoLeader(_)) => {
@@ -308,7 +311,8 @@ impl Gateway {
         let queued = queued.await.map_err(|_| EnqueueError::Rejected(queue_full()))?;
         match queued {
             Ok(reply) => {
-                let (sent, usage) = (batch.to_sent(self), meter_publish(self, &batch.publish, batch.from_client));
+                let (sent, usage) =
+                    (batch.to_sent(self), meter_publish(self, &batch.publish, batch.from_client));
                 let CheckedBatch { deadline, memory, .. } = batch;
                 Ok(QueuedBatch { ack_rx: Some(reply), memory, deadline, sent, usage })
             }
@@ -435,7 +439,8 @@ impl Gateway {
         let mut error = publish_error(reject.into());
         let state = self.catalog().state();
         let row = state.stream(stream).filter(|_| is_expired);
-        if let Some((row, old_id)) = row.and_then(|row| Some((row, state.deleted_predecessors(row).next()?))) {
+        if let Some((row, old_id)) = row.and_then(|row| Some((row, state.deleted_predecessors(row).next()?)))
+        {
             let name = &row.name;
             error.message = format!(
                 "stream {name} was deleted and created again (old id {old_id}, new id {}), so the \

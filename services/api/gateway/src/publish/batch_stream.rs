@@ -20,7 +20,8 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use crate::gateway::Gateway;
 use crate::gateway::quota_table::limit::{LimitKind, PUBLISH_LIMITS};
 use crate::publish::batch::{
-    AckPolicy, BatchMemory, CheckedBatch, EnqueueError, QueuedBatch, BatchSource, deadline, publish_error, queue_full,
+    AckPolicy, BatchMemory, BatchSource, CheckedBatch, EnqueueError, QueuedBatch, deadline, publish_error,
+    queue_full,
 };
 use crate::publish::pending_responses::{BatchReply, Deadlines, PendingResponse};
 use crate::quotas::accounting::meter_publish;
@@ -98,10 +99,19 @@ async fn read_requests(
             // The stream ends with this status after the responses to the queued batches.
             Err(status) => return responses.end_with(status),
         };
-        let mut pending = PendingResponse::new(gateway.clone(), permit, request.request_id, in_flight.clone());
-        let checked = check_request(gateway, request, message_permit, &mut cached, throttled_for, &mut pending.partitions);
+        let mut pending =
+            PendingResponse::new(gateway.clone(), permit, request.request_id, in_flight.clone());
+        let checked = check_request(
+            gateway,
+            request,
+            message_permit,
+            &mut cached,
+            throttled_for,
+            &mut pending.partitions,
+        );
         let checked = deadlines.run_during(checked).await;
-        throttled_for = cached.as_ref().and_then(|cached| throttle_next(gateway, &requests, cached.row.tenant));
+        throttled_for =
+            cached.as_ref().and_then(|cached| throttle_next(gateway, &requests, cached.row.tenant));
         let queued = match checked {
             Err(error) if error.reason == Reason::QuotaExceeded => {
                 gateway.record_rejection(&error);
@@ -123,7 +133,8 @@ async fn read_requests(
             Err(EnqueueError::Rejected(error)) => pending.send(Err(error)),
             Err(EnqueueError::NoLeader(batch)) => {
                 // If the budget is exhausted, reading pauses until a parked batch is queued or rejected.
-                let parked_permit = parked_budget.clone().acquire_many_owned(batch.bytes().min(MAX_PARKED_BYTES));
+                let parked_permit =
+                    parked_budget.clone().acquire_many_owned(batch.bytes().min(MAX_PARKED_BYTES));
                 let parked_permit = deadlines.run_during(parked_permit).await;
                 let ticket = queues.push(batch.shard);
                 tokio::spawn(async move {
@@ -148,13 +159,19 @@ fn throttle_next(
     let payer = gateway.payer(tenant);
     payer.limit(LimitKind::Ingress).or_else(|| payer.limit(LimitKind::Requests))?;
     let gateway = gateway.clone();
-    requests.gate_next(Box::pin(async move { gateway.wait_for_quota(tenant, PUBLISH_LIMITS, MAX_THROTTLE).await }));
+    requests.gate_next(Box::pin(async move {
+        gateway.wait_for_quota(tenant, PUBLISH_LIMITS, MAX_THROTTLE).await
+    }));
     Some(tenant)
 }
 
 /// Throttles a batch that was read before its tenant was known. While it waits, its bytes are returned to the node's
 /// request budget.
-async fn throttle_received(gateway: &Gateway, tenant: TenantId, message: BytePermit) -> Result<BytePermit, ApiError> {
+async fn throttle_received(
+    gateway: &Gateway,
+    tenant: TenantId,
+    message: BytePermit,
+) -> Result<BytePermit, ApiError> {
     let payer = gateway.payer(tenant);
     gateway.check_quotas(&payer, PUBLISH_LIMITS, MAX_THROTTLE)?;
     if payer.wait_time(PUBLISH_LIMITS).is_zero() {
@@ -225,8 +242,11 @@ async fn check_request(
                 // The client may have learnt of new partitions before this node.
                 (_, row) = gateway.newest_stream(request.stream.as_ref(), request.stream_id).await?;
             }
-            *cached =
-                request.stream.map(|stream_ref| CachedStream { stream_ref, catalog: Arc::downgrade(&state), row: row.clone() });
+            *cached = request.stream.map(|stream_ref| CachedStream {
+                stream_ref,
+                catalog: Arc::downgrade(&state),
+                row: row.clone(),
+            });
             row
         }
     };
@@ -234,8 +254,10 @@ async fn check_request(
         message = throttle_received(gateway, row.tenant, message).await?;
     }
     *partitions = row.settings.partitions;
-    let choice =
-        (request.partitions > 0).then(|| KeyPartitioning { current_partitions: *partitions, ..KeyPartitioning::new(request.partitions) });
+    let choice = (request.partitions > 0).then(|| KeyPartitioning {
+        current_partitions: *partitions,
+        ..KeyPartitioning::new(request.partitions)
+    });
     if choice.is_some() {
         gateway.partition_increases().until_propagated(&row, gateway.catalog(), gateway.region()).await;
     }
@@ -340,7 +362,8 @@ mod tests {
     fn small_batch_is_copied_out_of_large_message() {
         let message = Bytes::from(vec![7; 1 << 20]);
         let (small, large) = (message.slice(..100), message.slice(100..));
-        let shares_buffer = |batch: &Bytes| copy_if_small(batch.clone(), message.len() as u64).as_ptr() == batch.as_ptr();
+        let shares_buffer =
+            |batch: &Bytes| copy_if_small(batch.clone(), message.len() as u64).as_ptr() == batch.as_ptr();
         assert!(!shares_buffer(&small) && shares_buffer(&large));
         assert_eq!(copy_if_small(small.clone(), message.len() as u64), small);
     }

@@ -88,7 +88,12 @@ impl Gateway {
     pub async fn wait_for_regions(&self, frame: FramePosition, min_regions: u32, deadline: Instant) {
         if min_regions > 1 {
             let (sender, reached) = oneshot::channel();
-            self.durable_board().notify_when_durable(frame.shard, frame.seq, min_regions as usize - 1, Box::new(RegionWaiter(sender)));
+            self.durable_board().notify_when_durable(
+                frame.shard,
+                frame.seq,
+                min_regions as usize - 1,
+                Box::new(RegionWaiter(sender)),
+            );
             let _ = tokio::time::timeout_at(deadline, reached).await;
         }
     }
@@ -161,7 +166,10 @@ impl Gateway {
     /// Returns the frame that contains an event in this node's replica.
     pub async fn find_local_frame(&self, lane: Lane, offset: Offset) -> Result<Option<(Seq, Hlc)>, ApiError> {
         let reader = self.host().reader();
-        run_blocking(move || Ok(reader.header_at_offset(lane, offset)?.map(|header| (header.seq, header.hlc)))).await
+        run_blocking(move || {
+            Ok(reader.header_at_offset(lane, offset)?.map(|header| (header.seq, header.hlc)))
+        })
+        .await
     }
 }
 
@@ -177,7 +185,9 @@ fn requested_regions(durability: &v1::Durability) -> Result<u32, ApiError> {
              including this one";
             Err(api_error(Reason::InvalidArgument, message))
         }
-        Ok(_) => Err(api_error(Reason::InvalidArgument, "durability.regions is valid only with LEVEL_REGIONS")),
+        Ok(_) => {
+            Err(api_error(Reason::InvalidArgument, "durability.regions is valid only with LEVEL_REGIONS"))
+        }
         Err(_) => Err(api_error(
             Reason::DurabilityUnavailable,
             format!(
@@ -194,8 +204,12 @@ mod tests {
 
     #[test]
     fn parses_durability_and_rejects_invalid_combinations() {
-        let requested = |level, regions| requested_regions(&v1::Durability { level, regions }).map_err(|e| e.reason);
-        assert_eq!([requested(0, 0), requested(1, 0), requested(2, 1), requested(2, 3)], [Ok(1), Ok(1), Ok(1), Ok(3)]);
+        let requested =
+            |level, regions| requested_regions(&v1::Durability { level, regions }).map_err(|e| e.reason);
+        assert_eq!(
+            [requested(0, 0), requested(1, 0), requested(2, 1), requested(2, 3)],
+            [Ok(1), Ok(1), Ok(1), Ok(3)]
+        );
         assert_eq!([requested(2, 0), requested(0, 2), requested(1, 2)], [Err(Reason::InvalidArgument); 3]);
         assert_eq!(requested(9, 2), Err(Reason::DurabilityUnavailable));
     }

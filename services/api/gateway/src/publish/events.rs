@@ -93,7 +93,14 @@ pub(crate) async fn publish_events(
         let queued = match encode(events, None, limits) {
             Ok(batch) => {
                 let memory = batch_memory(&batch, &mut message_permit, &mut decoded);
-                match gateway.check_publish(&stream, partition, batch, ack_policy, memory, BatchSource::Client(None)) {
+                match gateway.check_publish(
+                    &stream,
+                    partition,
+                    batch,
+                    ack_policy,
+                    memory,
+                    BatchSource::Client(None),
+                ) {
                     Ok(checked) => gateway.enqueue(checked).await,
                     Err(error) => Err(error),
                 }

@@ -15,7 +15,7 @@ use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
-use crate::publish::batch::{AckPolicy, BatchMemory, CheckedBatch, BatchSource};
+use crate::publish::batch::{AckPolicy, BatchMemory, BatchSource, CheckedBatch};
 use meridian_reads::lane_read::read_with_permit;
 
 /// The partition of an event. `keyless` chooses for events that name neither a partition nor a key.
@@ -54,7 +54,9 @@ impl Candidates {
         };
         let current = candidate(row.settings.partitions);
         let mut previous: Vec<Candidate> = Vec::new();
-        for earlier in row.past_partition_counts.iter().rev().filter_map(|partition_count| candidate(*partition_count)) {
+        for earlier in
+            row.past_partition_counts.iter().rev().filter_map(|partition_count| candidate(*partition_count))
+        {
             if current.iter().chain(&previous).all(|listed| listed.partition != earlier.partition) {
                 previous.push(earlier);
             }
@@ -81,14 +83,26 @@ pub(crate) async fn publish_idempotent(
         && !candidates.previous.is_empty()
         && !gateway.partition_increases().is_in_retry_window(row, Instant::now())
     {
-        let choice = (!candidates.is_explicit).then_some(KeyPartitioning { assumed_partitions: partition_count, current_partitions: current_count, continues_sequence: false });
-        let probe =
-            gateway.check_admitted(row, partition, batch.clone(), ack_policy, memory, BatchSource::Client(choice))?;
+        let choice = (!candidates.is_explicit).then_some(KeyPartitioning {
+            assumed_partitions: partition_count,
+            current_partitions: current_count,
+            continues_sequence: false,
+        });
+        let probe = gateway.check_admitted(
+            row,
+            partition,
+            batch.clone(),
+            ack_policy,
+            memory,
+            BatchSource::Client(choice),
+        )?;
         let mut queued = gateway.enqueue(probe).await?;
         match gateway.wait_for_ack(&mut queued).await? {
             // The batch may continue a sequence that its producer started in the key's former partition.
             Err(Rejection::ProducerExpired) => memory = queued.into_memory(),
-            result => return gateway.finish_acknowledged(&queued, result).await.map_err(map_partitions_changed),
+            result => {
+                return gateway.finish_acknowledged(&queued, result).await.map_err(map_partitions_changed);
+            }
         }
     }
     let mut continues_sequence = false;
@@ -96,9 +110,19 @@ pub(crate) async fn publish_idempotent(
         if !gateway.region().supports_batch_lookup(gateway.host().local_shard_id(row.id, partition)) {
             continue;
         }
-        let choice = Some(KeyPartitioning { assumed_partitions: partition_count, current_partitions: current_count, continues_sequence: false });
-        let probe =
-            gateway.check_admitted(row, partition, batch.clone(), ack_policy, memory, BatchSource::Client(choice))?;
+        let choice = Some(KeyPartitioning {
+            assumed_partitions: partition_count,
+            current_partitions: current_count,
+            continues_sequence: false,
+        });
+        let probe = gateway.check_admitted(
+            row,
+            partition,
+            batch.clone(),
+            ack_policy,
+            memory,
+            BatchSource::Client(choice),
+        )?;
         match find_duplicate(gateway, probe).await? {
             Lookup::Found(published) => return Ok(published),
             Lookup::NotFound { is_next, memory: returned } => {
@@ -112,8 +136,13 @@ pub(crate) async fn publish_idempotent(
              send one request per partition";
             ApiError::new(Reason::InvalidArgument, message)
         })?;
-    let choice = (!candidates.is_explicit).then_some(KeyPartitioning { assumed_partitions: partition_count, current_partitions: current_count, continues_sequence });
-    let checked = gateway.check_admitted(row, partition, batch, ack_policy, memory, BatchSource::Client(choice))?;
+    let choice = (!candidates.is_explicit).then_some(KeyPartitioning {
+        assumed_partitions: partition_count,
+        current_partitions: current_count,
+        continues_sequence,
+    });
+    let checked =
+        gateway.check_admitted(row, partition, batch, ack_policy, memory, BatchSource::Client(choice))?;
     gateway.finish_publish(gateway.enqueue(checked).await?).await.map_err(map_partitions_changed)
 }
 
@@ -137,14 +166,17 @@ async fn find_duplicate(gateway: &Gateway, probe: CheckedBatch) -> Result<Lookup
 async fn matches_stored(gateway: &Gateway, ack: &Ack, batch: Bytes) -> Result<bool, ApiError> {
     let (lane, offset) = (ack.lane, ack.base_offset);
     let Some(shard) = gateway.reads().shard_of(lane) else { return Ok(true) };
-    let local = |_| read_with_permit(&gateway.budgets().delivery, 1, || gateway.reads().read_local(lane, offset, 1));
+    let local =
+        |_| read_with_permit(&gateway.budgets().delivery, 1, || gateway.reads().read_local(lane, offset, 1));
     let remote = async |node, _| {
         let read = || gateway.reads().peers().read_lane(node, lane, offset, 1);
         Ok((read_with_permit(&gateway.budgets().delivery, 1, read).await?, BTreeSet::new()))
     };
     let read = gateway.reads().gather_all([shard], local, remote).await?;
     let mut stored = read.iter().flat_map(|(batches, ..)| batches);
-    Ok(stored.find(|stored| stored.base == offset).is_none_or(|stored| have_same_events(stored.batch.clone(), batch)))
+    Ok(stored
+        .find(|stored| stored.base == offset)
+        .is_none_or(|stored| have_same_events(stored.batch.clone(), batch)))
 }
 
 /// Makes PARTITIONS_CHANGED retryable. It means that the partition's leader knows of more partitions than this node.
@@ -204,7 +236,8 @@ mod tests {
         for key in 0..100 {
             let events = [keyed(key), keyed(key)];
             let candidates = Candidates::new(&row, &events, 0);
-            let partition_for = |partition_count| partition_for_key(events[0].key.as_ref().expect("a key"), partition_count);
+            let partition_for =
+                |partition_count| partition_for_key(events[0].key.as_ref().expect("a key"), partition_count);
             let mut expected = vec![partition_for(12)];
             for partition_count in [4, 2, 1] {
                 if !expected.contains(&partition_for(partition_count)) {

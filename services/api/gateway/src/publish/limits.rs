@@ -25,7 +25,11 @@ pub fn batch_limits(gateway: &Gateway, stream: &StreamRow, source: BatchSource) 
     limits_from_labels(&stream.settings.labels, source, || gateway.catalog().state().feature_level())
 }
 
-fn limits_from_labels(labels: &BTreeMap<String, String>, source: BatchSource, level: impl FnOnce() -> u32) -> Limits {
+fn limits_from_labels(
+    labels: &BTreeMap<String, String>,
+    source: BatchSource,
+    level: impl FnOnce() -> u32,
+) -> Limits {
     let mut limits = Limits::DEFAULT;
     let Some(message_bytes) = message_bytes(labels) else { return limits };
     // Nodes of earlier releases would treat a larger event as corruption.
@@ -60,7 +64,10 @@ mod tests {
             ("many", EVENT_BYTES, BATCH_BYTES),
         ] {
             let expected = Limits { event_bytes, ..Limits::DEFAULT };
-            assert_eq!(limits(setting, BatchSource::Client(None), FeatureLevel::LargeEvents.number()), expected);
+            assert_eq!(
+                limits(setting, BatchSource::Client(None), FeatureLevel::LargeEvents.number()),
+                expected
+            );
             assert_eq!(
                 limits(setting, BatchSource::Kafka, FeatureLevel::LargeEvents.number()),
                 Limits { batch_bytes, ..expected }

@@ -57,12 +57,12 @@ impl PendingResponse {
     }
 
     pub fn send(self, result: Result<v1::PublishedBatch, ApiError>) {
-        use v1::publish_batches_response::Result as Answer;
+        use v1::publish_batches_response::Result as BatchOutcome;
         let result = match result {
-            Ok(published) => Answer::Published(published),
+            Ok(published) => BatchOutcome::Published(published),
             Err(error) => {
                 self.gateway.record_rejection(&error);
-                Answer::Error(error.into())
+                BatchOutcome::Error(error.into())
             }
         };
         self.permit.send(v1::PublishBatchesResponse {
@@ -238,7 +238,7 @@ impl<O: Expiring> Deadlines<O> {
     /// Adds a pending response that expires at `deadline`.
     pub fn insert(&mut self, pending: O, deadline: Instant) -> SharedResponse<O> {
         let response = Arc::new(Mutex::new(Some(pending)));
-        self.heap.push(Reverse(Expiry {  deadline, response: response.clone() }));
+        self.heap.push(Reverse(Expiry { deadline, response: response.clone() }));
         response
     }
 
@@ -334,7 +334,9 @@ mod tests {
         let soon = Instant::now() + Duration::from_secs(1);
         let _pending = deadlines.insert(ExpiryCounter(expired.clone()), soon);
         for _ in 0..10 * CLEANUP_THRESHOLD {
-            drop(deadlines.insert(ExpiryCounter(expired.clone()), soon + Duration::from_secs(1)).lock().take());
+            drop(
+                deadlines.insert(ExpiryCounter(expired.clone()), soon + Duration::from_secs(1)).lock().take(),
+            );
             assert_eq!(deadlines.earliest(), Some(soon));
             assert!(deadlines.heap.len() <= 2 * CLEANUP_THRESHOLD);
         }

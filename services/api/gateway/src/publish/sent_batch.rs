@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use meridian_batch::{BatchInfo, Step, CompletedStep, Traces};
+use meridian_batch::{BatchInfo, CompletedStep, Step, Traces};
 use meridian_shard::Ack;
 use meridian_types::StreamId;
 use tokio::time::Instant;

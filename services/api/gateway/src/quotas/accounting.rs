@@ -6,7 +6,7 @@ use meridian_types::TenantId;
 use crate::gateway::Gateway;
 use crate::gateway::caller::Caller;
 use crate::gateway::quota_table::limit::LimitKind;
-use crate::gateway::usage_counters::{PendingBatchUsage, UsageKey, UsageAmounts};
+use crate::gateway::usage_counters::{PendingBatchUsage, UsageAmounts, UsageKey};
 
 fn is_metered(gateway: &Gateway, tenant: TenantId) -> bool {
     gateway.usage_counters().should_count(tenant, || gateway.catalog().state().billing().metering().is_some())
@@ -14,7 +14,11 @@ fn is_metered(gateway: &Gateway, tenant: TenantId) -> bool {
 
 /// Starts metering a batch that is sent to its shard, for the caller or for the node itself. Returns `None` if the
 /// tenant is not metered.
-pub(crate) fn meter_publish(gateway: &Gateway, publish: &Publish, from_client: bool) -> Option<PendingBatchUsage> {
+pub(crate) fn meter_publish(
+    gateway: &Gateway,
+    publish: &Publish,
+    from_client: bool,
+) -> Option<PendingBatchUsage> {
     let (key, bytes) = ((publish.tenant, publish.stream), publish.batch.len() as u64);
     let caller = if from_client { gateway.caller() } else { &Caller::Internal };
     is_metered(gateway, publish.tenant).then(|| gateway.usage_counters().track_batch(key, bytes, caller))
@@ -26,6 +30,10 @@ pub fn meter_read(gateway: &Gateway, key @ (tenant, _): UsageKey, egress_bytes: 
     payer.consume(LimitKind::Egress, egress_bytes);
     payer.consume(LimitKind::Requests, requests);
     if (egress_bytes, requests) != (0, 0) && !gateway.is_internal_caller() && is_metered(gateway, tenant) {
-        gateway.usage_counters().add(key, gateway.principal(), UsageAmounts { egress_bytes, requests, ..UsageAmounts::default() });
+        gateway.usage_counters().add(
+            key,
+            gateway.principal(),
+            UsageAmounts { egress_bytes, requests, ..UsageAmounts::default() },
+        );
     }
 }

@@ -13,7 +13,7 @@ use v1::subscribe_response::Response as Out;
 use v1::subscribe_start::{Format, From};
 
 use crate::gateway::shared_readers::ResponseForm;
-use crate::subscribe::newest_by_key::{NewestByKey, EventPosition};
+use crate::subscribe::newest_by_key::{EventPosition, NewestByKey};
 use crate::subscribe::time_filter::TimeFilter;
 use meridian_reads::lane_read::LaneBatch;
 
@@ -195,7 +195,10 @@ impl BatchSplitter {
     pub fn filter_superseded(&mut self, newest: &mut NewestByKey) -> Result<(), ApiError> {
         let mut omitted = Vec::with_capacity(self.records.len());
         for record in self.records.clone() {
-            omitted.push(!newest.should_deliver(&record.event, EventPosition::new(self.hlc, self.lane, record.offset))?);
+            omitted.push(
+                !newest
+                    .should_deliver(&record.event, EventPosition::new(self.hlc, self.lane, record.offset))?,
+            );
         }
         if omitted.contains(&true) {
             self.omitted.mask = omitted;
@@ -275,7 +278,9 @@ impl BatchSplitter {
         while bytes < MAX_EVENTS_RESPONSE_BYTES
             && let Some(record) = self.records.peek()
         {
-            if self.omitted.contains(record.offset) || !self.format.time_filter.matches(record.event.timestamp) {
+            if self.omitted.contains(record.offset)
+                || !self.format.time_filter.matches(record.event.timestamp)
+            {
                 self.records.next();
                 continue;
             }

@@ -61,7 +61,10 @@ fn sends_batch_unchanged_if_it_fits() {
     assert!(!delivery_format(5 << 20, Format::Events).sends_whole(&source));
     let ResponsePart { response, credit } = batch_response(LANE, source, BASE);
     assert_eq!(credit, size);
-    assert!(encoded_len(&response) <= size as usize + RESPONSE_OVERHEAD_BYTES, "with the largest numbers there are");
+    assert!(
+        encoded_len(&response) <= size as usize + RESPONSE_OVERHEAD_BYTES,
+        "with the largest numbers there are"
+    );
 }
 
 #[test]
@@ -118,10 +121,16 @@ fn events_format_preserves_all_fields() {
         let source = lane_batch(count, bytes, codec);
         for first in [0, count / 2] {
             let mut next = first;
-            for part in delivery_format(0, Format::Events).split(LANE, source.clone(), BASE.plus(first.into())).unwrap() {
+            for part in delivery_format(0, Format::Events)
+                .split(LANE, source.clone(), BASE.plus(first.into()))
+                .unwrap()
+            {
                 let ResponsePart { response, credit } = part.unwrap();
                 let size = encoded_len(&response);
-                assert!(size <= MAX_EVENTS_RESPONSE_BYTES + RESPONSE_OVERHEAD_BYTES || size < bytes + 200, "{size}");
+                assert!(
+                    size <= MAX_EVENTS_RESPONSE_BYTES + RESPONSE_OVERHEAD_BYTES || size < bytes + 200,
+                    "{size}"
+                );
                 let Out::Events(events) = response else { panic!("{response:?}") };
                 assert_eq!(
                     (events.lane, events.hlc, events.credit_bytes),
@@ -151,10 +160,15 @@ fn time_filter_omits_old_events_within_batch() {
     let source = lane_batch(1000, 10, Codec::Lz4);
     let offsets = |start: v1::SubscribeStart, first: u64| {
         let start = v1::SubscribeStart { format: Format::Events.into(), ..start };
-        let parts = DeliveryFormat::from_request(&start).unwrap().split(LANE, source.clone(), BASE.plus(first)).unwrap();
+        let parts = DeliveryFormat::from_request(&start)
+            .unwrap()
+            .split(LANE, source.clone(), BASE.plus(first))
+            .unwrap();
         let mut offsets = Vec::new();
         for part in parts {
-            let ResponsePart { response: Out::Events(events), credit: 1.. } = part.unwrap() else { panic!("events") };
+            let ResponsePart { response: Out::Events(events), credit: 1.. } = part.unwrap() else {
+                panic!("events")
+            };
             offsets.extend(events.events.iter().map(|event| event.offset - BASE.0));
         }
         offsets
@@ -187,9 +201,12 @@ fn skips_superseded_events_and_preserves_offsets() {
     let filtered_parts = |format, first: u32| {
         let mut newest = NewestByKey::from_request(&start, &ByteBudget::new(1 << 20)).unwrap().unwrap();
         for (number, after) in superseded.iter().zip(100..) {
-            newest.should_deliver(&event(*number, 10), EventPosition::new(u64::MAX, LANE, BASE.plus(after))).unwrap();
+            newest
+                .should_deliver(&event(*number, 10), EventPosition::new(u64::MAX, LANE, BASE.plus(after)))
+                .unwrap();
         }
-        let mut parts = delivery_format(0, format).split(LANE, source.clone(), BASE.plus(first.into())).unwrap();
+        let mut parts =
+            delivery_format(0, format).split(LANE, source.clone(), BASE.plus(first.into())).unwrap();
         parts.filter_superseded(&mut newest).unwrap();
         parts
     };
@@ -259,8 +276,11 @@ fn empty_event_costs_credit() {
         batch: builder.build().unwrap(),
         fate: Default::default(),
     };
-    let parts: Vec<_> = delivery_format(0, Format::Events).split(LANE, source, Offset::ZERO).unwrap().collect();
-    let [Ok(ResponsePart { response: Out::Events(events), credit: 1.. })] = &parts[..] else { panic!("{parts:?}") };
+    let parts: Vec<_> =
+        delivery_format(0, Format::Events).split(LANE, source, Offset::ZERO).unwrap().collect();
+    let [Ok(ResponsePart { response: Out::Events(events), credit: 1.. })] = &parts[..] else {
+        panic!("{parts:?}")
+    };
     assert_eq!(events.events, [v1::StoredEvent::default()]);
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use meridian_batch::{Step, CompletedStep, Traces};
+use meridian_batch::{CompletedStep, Step, Traces};
 use meridian_types::{Clock, Hlc, Lane, Offset, StreamId, Timestamp};
 
 use crate::gateway::Gateway;
@@ -137,7 +137,11 @@ mod tests {
         tracker.add(&batch(0, 4_000), Offset(1));
         tracker.add(&batch(2, 3_000), Offset(2));
         tracker.record_sent(Timestamp(0), &clock, &metrics);
-        assert_eq!(latency_count_and_sum(&metrics), ("1".to_owned(), "2.0".to_owned()), "the one that was not taken");
+        assert_eq!(
+            latency_count_and_sum(&metrics),
+            ("1".to_owned(), "2.0".to_owned()),
+            "the one that was not taken"
+        );
         let recorder = recorder.0.lock();
         let first = &recorder[0];
         assert_eq!((first.step, first.base, first.from), (Step::Deliver, Offset(0), Offset(1)));

@@ -47,7 +47,13 @@ pub(crate) struct LaneMerge {
 
 impl LaneMerge {
     /// Adds new partitions and incarnations.
-    pub fn update_lanes(&mut self, stream: StreamId, origins: &[Origin], partitions: u32, grown_from: &[u32]) {
+    pub fn update_lanes(
+        &mut self,
+        stream: StreamId,
+        origins: &[Origin],
+        partitions: u32,
+        grown_from: &[u32],
+    ) {
         if partitions <= self.partitions && origins.len() == self.origins {
             return;
         }
@@ -170,7 +176,8 @@ impl LaneMerge {
 
     /// Returns the held-back lane that is delivered next in `lane`'s family.
     pub fn first_held_back(&self, lane: Lane) -> Option<Lane> {
-        let held_back = self.families.get(&self.family_key(lane))?.iter().filter(|(_, head)| head.is_held_back);
+        let held_back =
+            self.families.get(&self.family_key(lane))?.iter().filter(|(_, head)| head.is_held_back);
         let first = held_back.min_by_key(|(lane, head)| (lane.origin.incarnation, head.hlc, lane.partition));
         first.map(|(lane, _)| *lane)
     }

@@ -101,8 +101,9 @@ fn open_transaction_holds_back_only_later_batches() {
 fn waits_for_mirrored_lane_until_confirmed_past_horizon() {
     let (mut merge, added) = (merge(&[US], 2, &[1]), lane(US, 1));
     let late = 2 * STALE_PUBLISHER_MS;
-    let mut offer =
-        |times: &[u64], confirmed| merge.release(added, &batches(times), usize::MAX, |_| Some(hlc_at(confirmed)));
+    let mut offer = |times: &[u64], confirmed| {
+        merge.release(added, &batches(times), usize::MAX, |_| Some(hlc_at(confirmed)))
+    };
     assert_eq!(offer(&[5, 9], 0), 0);
     assert_eq!(offer(&[5, 9], 7), 1);
     assert_eq!(offer(&[9, late], 10), 1);

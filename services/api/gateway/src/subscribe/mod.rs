@@ -4,16 +4,16 @@
 //! Batches or events are sent in order, with cursors to resume from. A subscription never skips an offset and never
 //! moves a cursor past what it has sent.
 
-pub(crate) mod pending_repairs;
 pub(crate) mod credits;
-pub mod delivery_tracker;
 pub(crate) mod delivery_format;
+pub mod delivery_tracker;
 pub(crate) mod lane_merge;
 pub mod latest;
-pub(crate) mod newest_by_key;
-pub(crate) mod response_packer;
-pub(crate) mod read_plan;
 pub(crate) mod linger;
+pub(crate) mod newest_by_key;
+pub(crate) mod pending_repairs;
+pub(crate) mod read_plan;
+pub(crate) mod response_packer;
 pub mod subscription;
 pub(crate) mod time_filter;
 pub mod uneven_drops;

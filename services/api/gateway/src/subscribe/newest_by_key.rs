@@ -68,7 +68,10 @@ impl NewestByKey {
     ///
     /// # Errors
     /// INVALID_ARGUMENT if the request covers only part of the stream.
-    pub fn from_request(start: &v1::SubscribeStart, budget: &Arc<ByteBudget>) -> Result<Option<Self>, ApiError> {
+    pub fn from_request(
+        start: &v1::SubscribeStart,
+        budget: &Arc<ByteBudget>,
+    ) -> Result<Option<Self>, ApiError> {
         if !start.latest_by_key {
             return Ok(None);
         }
@@ -89,7 +92,15 @@ impl NewestByKey {
     fn new(starts_empty: bool, budget: Arc<ByteBudget>) -> Self {
         let hashers = [RandomState::new(), RandomState::new()];
         let indexed_since = starts_empty.then_some(Hlc::ZERO);
-        Self { newest: BTreeMap::new(), hashers, starts_empty, indexed_since, budget, permits: Vec::new(), reserved_bytes: 0 }
+        Self {
+            newest: BTreeMap::new(),
+            hashers,
+            starts_empty,
+            indexed_since,
+            budget,
+            permits: Vec::new(),
+            reserved_bytes: 0,
+        }
     }
 
     /// Returns the HLC back to which already read events must be indexed before an event at `hlc` can be evaluated, or

@@ -95,7 +95,8 @@ fn applying_delivered_events_yields_final_state() {
                 after.iter().for_each(|batch| newest.index_batch(log.lane, batch.clone()).unwrap());
                 stored_counts.push(after.last().or(before.last()).map_or(0, |batch| batch.next().0 as usize));
             }
-            let record = |expected_newest: &mut BTreeMap<Bytes, EventPosition>, (position, event): &(EventPosition, Event)| {
+            let record = |expected_newest: &mut BTreeMap<Bytes, EventPosition>,
+                          (position, event): &(EventPosition, Event)| {
                 if let Some(key) = &event.key {
                     let newest = expected_newest.entry(key.clone()).or_insert(*position);
                     *newest = (*newest).max(*position);
@@ -125,7 +126,8 @@ fn applying_delivered_events_yields_final_state() {
                 }
                 let is_delivered = newest.should_deliver(event, *position).unwrap();
                 let is_latest = event.key.as_ref().is_none_or(|key| expected_newest[key] == *position);
-                let is_old_tombstone = starts_empty && was_stored && event.key.is_some() && event.value.is_none();
+                let is_old_tombstone =
+                    starts_empty && was_stored && event.key.is_some() && event.value.is_none();
                 assert_eq!(is_delivered, is_latest && !is_old_tombstone, "seed {seed}: {stored:?}");
                 if let Some(key) = event.key.as_ref().filter(|_| is_delivered && was_stored) {
                     assert!(keys.insert(key.clone()), "seed {seed}: {key:?} comes twice of what was held");

@@ -89,7 +89,9 @@ mod tests {
     #[test]
     fn successful_read_resets_timeout() {
         let (mut repairs, start) = (PendingRepairs::default(), Instant::now());
-        assert!(repairs.record_damage(lane(1), start) && repairs.record_damage(lane(2), start + RETRY_INTERVAL));
+        assert!(
+            repairs.record_damage(lane(1), start) && repairs.record_damage(lane(2), start + RETRY_INTERVAL)
+        );
         assert_eq!(repairs.next_retry_at(), Some(start + RETRY_INTERVAL));
         repairs.clear(lane(1));
         assert_eq!(repairs.next_retry_at(), Some(start + 2 * RETRY_INTERVAL));

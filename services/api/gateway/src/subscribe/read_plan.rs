@@ -133,7 +133,12 @@ impl ReadPlan {
                 continue;
             }
             let lanes = vec![(partition, Offset::ZERO)];
-            let shard = ShardState { lanes, source: ReadSource::Unavailable, leader: None, excluded: BTreeSet::new() };
+            let shard = ShardState {
+                lanes,
+                source: ReadSource::Unavailable,
+                leader: None,
+                excluded: BTreeSet::new(),
+            };
             self.shards.insert(id, shard);
             self.unconfirmed.insert(id);
         }

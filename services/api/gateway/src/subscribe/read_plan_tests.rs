@@ -59,7 +59,10 @@ fn prefers_local_then_leader_then_current_source() {
         ReadSource::Peer(B),
         "it has left"
     );
-    assert_eq!(choose_source(ReadSource::Local, &Holders::default(), &excluded(&[])), ReadSource::Unavailable);
+    assert_eq!(
+        choose_source(ReadSource::Local, &Holders::default(), &excluded(&[])),
+        ReadSource::Unavailable
+    );
 }
 
 #[test]
@@ -176,12 +179,18 @@ fn retries_excluded_node_when_leader_or_all_failed() {
     assert_eq!(plan.update_source(shard(0), &holders).unwrap().to, ReadSource::Peer(A));
     plan.on_not_served(shard(0), A);
     assert_eq!(plan.update_source(shard(0), &holders).unwrap().to, ReadSource::Peer(B));
-    assert_eq!(plan.update_source(shard(0), &remote_replicas(Some(A), &[A, B])).unwrap().to, ReadSource::Peer(A));
+    assert_eq!(
+        plan.update_source(shard(0), &remote_replicas(Some(A), &[A, B])).unwrap().to,
+        ReadSource::Peer(A)
+    );
     plan.on_not_served(shard(0), A);
     plan.on_not_served(shard(0), B);
     assert_eq!(plan.update_source(shard(0), &remote_replicas(Some(A), &[A, B])), None, "nobody is left");
     assert!(plan.needs_source());
-    assert_eq!(plan.update_source(shard(0), &remote_replicas(Some(A), &[A, B])).unwrap().to, ReadSource::Peer(A));
+    assert_eq!(
+        plan.update_source(shard(0), &remote_replicas(Some(A), &[A, B])).unwrap().to,
+        ReadSource::Peer(A)
+    );
 }
 
 #[test]
@@ -271,7 +280,9 @@ impl Model {
             plan: plan(PARTITIONS),
             published: (0..PARTITIONS).map(|partition| (partition, Vec::new())).collect(),
             replicated: BTreeMap::new(),
-            replica_sets: (0..SHARDS).map(|no| (no, vec![ReadSource::Peer(A), ReadSource::Peer(B)])).collect(),
+            replica_sets: (0..SHARDS)
+                .map(|no| (no, vec![ReadSource::Peer(A), ReadSource::Peer(B)]))
+                .collect(),
             reachable: NODES.into(),
             delivered: BTreeMap::new(),
         }
@@ -305,7 +316,9 @@ impl Model {
     }
 
     fn end(&self, source: ReadSource, partition: u32) -> Offset {
-        self.published[&partition][..self.batch_count(source, partition)].last().map_or(Offset(0), LaneBatch::next)
+        self.published[&partition][..self.batch_count(source, partition)]
+            .last()
+            .map_or(Offset(0), LaneBatch::next)
     }
 
     fn update_sources(&mut self) {
@@ -321,7 +334,9 @@ impl Model {
         for shard in self.plan.shards() {
             match source {
                 _ if self.serves(source, shard) => self.plan.on_served(shard, source),
-                ReadSource::Peer(node) if self.reachable.contains(&node) => self.plan.on_not_served(shard, node),
+                ReadSource::Peer(node) if self.reachable.contains(&node) => {
+                    self.plan.on_not_served(shard, node)
+                }
                 ReadSource::Peer(node) => self.plan.on_node_lost(node),
                 ReadSource::Local | ReadSource::Unavailable => {}
             }
@@ -450,11 +465,17 @@ fn blocked_reader_catches_up_and_gets_gap_after_skip() {
 
     let skipped = || vec![LaneBatch { fate: TransactionStatus::Unknown, ..LaneBatch::gap_before(Offset(5)) }];
     plan.update_blocked(lane(0), &skipped());
-    assert_eq!(plan.apply_read(lane(0), skipped(), Offset(9)).gap, Some(Gap { first: Offset(3), next: Offset(5) }));
+    assert_eq!(
+        plan.apply_read(lane(0), skipped(), Offset(9)).gap,
+        Some(Gap { first: Offset(3), next: Offset(5) })
+    );
     assert_eq!(plan.blocked().count(), 0);
 
     // A reader that started at the end, before the lane had any events, also gets the gap.
     let mut late = self::plan(1);
     late.allow_any_start();
-    assert_eq!(late.apply_read(lane(0), skipped(), Offset(9)).gap, Some(Gap { first: Offset(0), next: Offset(5) }));
+    assert_eq!(
+        late.apply_read(lane(0), skipped(), Offset(9)).gap,
+        Some(Gap { first: Offset(0), next: Offset(5) })
+    );
 }

@@ -6,7 +6,7 @@ use meridian_types::{Lane, Offset};
 use meridian_wire::v1;
 use v1::subscribe_response::Response as Out;
 
-use crate::gateway::shared_readers::{StreamReaders, CopiedResponses, ResponseForm};
+use crate::gateway::shared_readers::{CopiedResponses, ResponseForm, StreamReaders};
 use crate::subscribe::delivery_format::RESPONSE_OVERHEAD_BYTES;
 use crate::subscribe::time_filter::Selection;
 use meridian_transport::byte_budget::BytePermit;
@@ -74,7 +74,12 @@ impl ResponsePacker {
     }
 
     /// Copies the responses for leading batches that another reader has already encoded, as far as they fit.
-    pub fn add_shared(&mut self, audience: &StreamReaders, key: (Lane, ResponseForm), batches: &[Selection]) -> CopiedResponses {
+    pub fn add_shared(
+        &mut self,
+        audience: &StreamReaders,
+        key: (Lane, ResponseForm),
+        batches: &[Selection],
+    ) -> CopiedResponses {
         if batches.first().and_then(Selection::whole_range).is_none() {
             return CopiedResponses::default();
         }
@@ -84,7 +89,8 @@ impl ResponsePacker {
         }
         let old_len = self.buffer.len();
         let whole = batches.iter().map_while(Selection::whole_range);
-        let copied = audience.copy_cached(key, whole, MAX_CHUNK_BYTES.saturating_sub(old_len), &mut self.buffer);
+        let copied =
+            audience.copy_cached(key, whole, MAX_CHUNK_BYTES.saturating_sub(old_len), &mut self.buffer);
         self.expected_bytes = self.expected_bytes.saturating_sub(self.buffer.len() - old_len);
         copied
     }
@@ -96,7 +102,12 @@ impl ResponsePacker {
     }
 
     /// Shares the responses added since `start_sharing`, if they are all still buffered.
-    pub fn finish_sharing(&mut self, audience: &StreamReaders, key: (Lane, ResponseForm), batch: (Offset, Offset)) {
+    pub fn finish_sharing(
+        &mut self,
+        audience: &StreamReaders,
+        key: (Lane, ResponseForm),
+        batch: (Offset, Offset),
+    ) {
         if let Some((start, content)) = self.share_start.take() {
             audience.cache_responses(key, batch, &self.buffer[start..], content);
         }

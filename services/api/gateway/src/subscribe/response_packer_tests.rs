@@ -9,7 +9,7 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
 use crate::gateway::shared_readers::SharedReaders;
-use crate::subscribe::delivery_format::{DeliveryFormat, ResponsePart, skipped_response, batch_response};
+use crate::subscribe::delivery_format::{DeliveryFormat, ResponsePart, batch_response, skipped_response};
 use meridian_reads::lane_read::LaneBatch;
 use meridian_transport::byte_budget::ByteBudget;
 
@@ -69,7 +69,11 @@ fn encode_alone(format: DeliveryFormat, batches: &[LaneBatch]) -> ReaderOutput {
 }
 
 /// Returns the output of a reader that shares responses with others, and how many batches it encoded itself.
-fn encode_shared(audience: &StreamReaders, format: DeliveryFormat, batches: &[LaneBatch]) -> (ReaderOutput, usize) {
+fn encode_shared(
+    audience: &StreamReaders,
+    format: DeliveryFormat,
+    batches: &[LaneBatch],
+) -> (ReaderOutput, usize) {
     let form = format.shared_form().map(|form| (LANE, form));
     let next: Vec<_> = batches.iter().map(|batch| Selection::Deliver(batch.clone(), batch.base)).collect();
     let mut packer = ResponsePacker::default();

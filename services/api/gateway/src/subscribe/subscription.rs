@@ -26,32 +26,32 @@ use self::key_scan::KeyIndex;
 use self::merge::MergeState;
 use crate::admission::resolve::recreated_error;
 use crate::gateway::Gateway;
-use crate::gateway::shared_readers::StreamReaders;
 use crate::gateway::quota_table::account::Throttle;
 use crate::gateway::quota_table::limit::LimitKind;
+use crate::gateway::shared_readers::StreamReaders;
 use crate::gateway::subscriber_slots::SubscriberSlot;
 use crate::quotas::accounting::meter_read;
 use crate::quotas::throttle::UNARY_GRACE;
-use crate::subscribe::pending_repairs::PendingRepairs;
 use crate::subscribe::credits::{CreditSource, request_error};
-use crate::subscribe::delivery_tracker::DeliveryTracker;
 use crate::subscribe::delivery_format::DeliveryFormat;
-use crate::subscribe::newest_by_key::NewestByKey;
-use crate::subscribe::response_packer::{ResponseChunk, ResponsePacker};
-use crate::subscribe::read_plan::{SourceChange, ReadPlan};
+use crate::subscribe::delivery_tracker::DeliveryTracker;
 use crate::subscribe::linger::linger_for;
+use crate::subscribe::newest_by_key::NewestByKey;
+use crate::subscribe::pending_repairs::PendingRepairs;
+use crate::subscribe::read_plan::{ReadPlan, SourceChange};
+use crate::subscribe::response_packer::{ResponseChunk, ResponsePacker};
 use crate::subscribe::uneven_drops::unevenly_dropped_lanes;
-use meridian_reads::remote_ranges::MissingHistory;
 use meridian_reads::extents::Extent;
 use meridian_reads::gap_search::LocalGap;
 use meridian_reads::lane_reader::HoldingsCache;
-use meridian_reads::lane_watch::{NewEvents, LaneWatch};
+use meridian_reads::lane_watch::{LaneWatch, NewEvents};
 use meridian_reads::peers::{LaneUpdates, PeerWatch};
 use meridian_reads::read_source::ReadSource;
+use meridian_reads::remote_ranges::MissingHistory;
 use meridian_transport::byte_budget::BytePermit;
 use meridian_transport::exchange::ResetHandle;
 use meridian_transport::request_messages::RequestStream;
-use meridian_transport::response_stream::{ResponseStream, FinalStatus, response_stream};
+use meridian_transport::response_stream::{FinalStatus, ResponseStream, response_stream};
 
 /// How often the catalog is checked for new partitions and deletion.
 const CATALOG_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -120,7 +120,14 @@ pub(crate) async fn open(
             "the first message of a subscription must be `start`",
         ));
     };
-    spawn_subscription(gateway, start, DeliveryOrder::ByKey, CreditSource::Explicit(Box::new(requests)), reset).await
+    spawn_subscription(
+        gateway,
+        start,
+        DeliveryOrder::ByKey,
+        CreditSource::Explicit(Box::new(requests)),
+        reset,
+    )
+    .await
 }
 
 /// Opens a subscription for a reader that sends no further requests, and therefore no credit.
@@ -417,7 +424,11 @@ impl Subscription {
         if bytes <= UNMETERED_CURSOR_BYTES {
             return Ok(BytePermit::default());
         }
-        self.gateway.budgets().cursors.acquire_with_timeout(bytes as u64 * CURSOR_MEMORY_FACTOR, "large cursors").await
+        self.gateway
+            .budgets()
+            .cursors
+            .acquire_with_timeout(bytes as u64 * CURSOR_MEMORY_FACTOR, "large cursors")
+            .await
     }
 
     /// Sets the cursor to the first retained offset of each lane. For lanes that cannot be queried now, the reader gets
@@ -449,7 +460,8 @@ impl Subscription {
         let shards = self.gateway.reads().shards_of_stream(row);
         let mut cursor = Cursor::start(self.stream);
         let extents = self.gateway.reads().extents(self.stream, shards, time).await?;
-        let missing = if time.is_some() { self.missing_locally(time).await } else { MissingHistory::default() };
+        let missing =
+            if time.is_some() { self.missing_locally(time).await } else { MissingHistory::default() };
         for Extent { lane, start, time_offset, .. } in extents {
             // If the offset is past the lane's start, this region has older events and need not look elsewhere.
             let first = if time_offset == start { missing.reader_start(lane, start) } else { time_offset };
@@ -479,7 +491,9 @@ impl Subscription {
         drop(self);
         match reason {
             CloseReason::Disconnected => {}
-            CloseReason::SlowReader => out.end_slow_reader(gateway.config().slow_reader_timeout, gateway.metrics()),
+            CloseReason::SlowReader => {
+                out.end_slow_reader(gateway.config().slow_reader_timeout, gateway.metrics())
+            }
             CloseReason::Error(error) => {
                 gateway.record_rejection(&error);
                 out.end(error);
@@ -487,7 +501,12 @@ impl Subscription {
         }
     }
 
-    async fn serve(&mut self, credits: &mut CreditSource, out: &ResponseStream<ResponseChunk>, partitions: u32) -> CloseReason {
+    async fn serve(
+        &mut self,
+        credits: &mut CreditSource,
+        out: &ResponseStream<ResponseChunk>,
+        partitions: u32,
+    ) -> CloseReason {
         let started = v1::SubscribeStarted {
             stream_id: self.stream.0,
             partitions,

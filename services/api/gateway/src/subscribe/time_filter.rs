@@ -82,7 +82,13 @@ mod tests {
 
     #[test]
     fn selects_batches_by_max_timestamp() {
-        let batches = vec![batch_at(0, &[1]), batch_at(1, &[9, 2]), batch_at(3, &[10, 3]), batch_at(5, &[4]), batch_at(6, &[11])];
+        let batches = vec![
+            batch_at(0, &[1]),
+            batch_at(1, &[9, 2]),
+            batch_at(3, &[10, 3]),
+            batch_at(5, &[4]),
+            batch_at(6, &[11]),
+        ];
         let [_, _, third, _, last] = &batches[..] else { panic!("five") };
         let selected = TimeFilter(Some(Timestamp(10))).select(batches.clone());
         let expected = [

@@ -12,7 +12,7 @@ use meridian_types::{Cursor, Lane, Offset, Origin, Partition, Timestamp};
 use meridian_wire::v1;
 
 use crate::manager::GroupManager;
-use crate::runtime::coordinator::{GroupCell, Coordinator};
+use crate::runtime::coordinator::{Coordinator, GroupCell};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Publishes that were in flight during a partition increase are stored within this time.
@@ -32,7 +32,9 @@ pub(super) async fn run_colocation_watch(
     while !coordinator.is_stale()
         && let Some((increase, term, committed)) = next_check(&cell)
     {
-        if Box::pin(check_increase_passed(&manager, increase, &committed, &mut target_ends)).await != Some(true) {
+        if Box::pin(check_increase_passed(&manager, increase, &committed, &mut target_ends)).await
+            != Some(true)
+        {
             tokio::time::sleep(CHECK_INTERVAL).await;
             continue;
         }
@@ -101,20 +103,27 @@ async fn check_increase_passed(
 
 /// Returns the ends of remote lanes as reported by their origin regions, if those are reachable.
 async fn ends_at_origins(manager: &GroupManager, row: &StreamRow) -> LaneEnds {
-    let remote_holdings = manager.reads().remote_ranges(row.id, &manager.reads().shards_of_stream(row), None).await;
+    let remote_holdings =
+        manager.reads().remote_ranges(row.id, &manager.reads().shards_of_stream(row), None).await;
     let catalog = manager.catalog().state();
-    let ends = remote_holdings.into_iter().filter(|(lane, _)| manager.reads().has_live_origin(*lane)).filter_map(
-        |(lane, holdings)| {
+    let ends = remote_holdings
+        .into_iter()
+        .filter(|(lane, _)| manager.reads().has_live_origin(*lane))
+        .filter_map(|(lane, holdings)| {
             let origin = &catalog.region(lane.origin.region)?.name;
             let at_origin = holdings.iter().filter(|holding| holding.region == *origin);
             Some((lane, at_origin.map(|holding| holding.end).max()?))
-        },
-    );
+        });
     ends.collect()
 }
 
 /// Whether this region has the old partitions up to the ends that their origins first reported.
-fn is_mirrored(increase: PartitionIncrease, local_ends: &LaneEnds, origin_ends: &LaneEnds, target_ends: &mut LaneEnds) -> bool {
+fn is_mirrored(
+    increase: PartitionIncrease,
+    local_ends: &LaneEnds,
+    origin_ends: &LaneEnds,
+    target_ends: &mut LaneEnds,
+) -> bool {
     let mut is_mirrored = true;
     for (&lane, &end) in origin_ends.iter().filter(|(lane, _)| lane.partition.0 < increase.old_count) {
         let end = *target_ends.entry(lane).or_insert(end);
@@ -123,7 +132,11 @@ fn is_mirrored(increase: PartitionIncrease, local_ends: &LaneEnds, origin_ends: 
     is_mirrored
 }
 
-fn is_lag_past_increase(increase: PartitionIncrease, lags: &BTreeMap<Partition, v1::GroupLag>, now: Timestamp) -> bool {
+fn is_lag_past_increase(
+    increase: PartitionIncrease,
+    lags: &BTreeMap<Partition, v1::GroupLag>,
+    now: Timestamp,
+) -> bool {
     let added = lags.range(Partition(increase.old_count)..).map(|(_, lag)| lag.oldest_ms);
     let age_ms = added.fold(now.0.saturating_sub(increase.observed_at.0), u64::max);
     let Some(settled_ms) = age_ms.checked_sub(MAX_IN_FLIGHT_MS) else { return false };
@@ -141,9 +154,11 @@ mod tests {
     #[test]
     fn waits_only_for_mirrors_of_reachable_regions() {
         let origin = Origin::first(RegionId(2));
-        let ends =
-            |end| LaneEnds::from([(Lane { stream: StreamId(1), partition: Partition(0), origin }, Offset(end))]);
-        let (increase, target_ends) = (PartitionIncrease { old_count: 1, observed_at: Timestamp(0) }, &mut LaneEnds::new());
+        let ends = |end| {
+            LaneEnds::from([(Lane { stream: StreamId(1), partition: Partition(0), origin }, Offset(end))])
+        };
+        let (increase, target_ends) =
+            (PartitionIncrease { old_count: 1, observed_at: Timestamp(0) }, &mut LaneEnds::new());
         assert!(!is_mirrored(increase, &ends(3), &ends(5), target_ends));
         assert!(is_mirrored(increase, &ends(3), &LaneEnds::new(), target_ends), "the region is down");
         assert!(is_mirrored(increase, &ends(5), &ends(9), target_ends), "later events do not count");
@@ -154,7 +169,11 @@ mod tests {
         let lag = |events, oldest_ms| v1::GroupLag { events, oldest_ms, ..v1::GroupLag::default() };
         let increase = PartitionIncrease { old_count: 1, observed_at: Timestamp(100_000) };
         let is_past = |old, added, now| {
-            is_lag_past_increase(increase, &BTreeMap::from([(Partition(0), old), (Partition(1), added)]), Timestamp(now))
+            is_lag_past_increase(
+                increase,
+                &BTreeMap::from([(Partition(0), old), (Partition(1), added)]),
+                Timestamp(now),
+            )
         };
         assert!(!is_past(lag(0, 0), lag(0, 0), 101_000), "publishes may be under way");
         assert!(is_past(lag(0, 0), lag(0, 0), 103_000));

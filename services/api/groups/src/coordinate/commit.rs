@@ -22,8 +22,11 @@ impl GroupCall<'_> {
         let cursor = Cursor::from_bytes(&request.cursor)
             .map_err(|error| ApiError::new(Reason::BadCursor, error.to_string()))?;
         self.check_origins(&cursor)?;
-        let assignments: Vec<(Partition, u64)> =
-            request.holds.iter().map(|assignment| (Partition(assignment.partition), assignment.epoch)).collect();
+        let assignments: Vec<(Partition, u64)> = request
+            .holds
+            .iter()
+            .map(|assignment| (Partition(assignment.partition), assignment.epoch))
+            .collect();
         let metadata = parse_metadata(&request.notes)?;
         if metadata.values().any(|note| note.len() > SMALL_METADATA_BYTES) {
             self.coordinator.memory.check_group_capacity()?;
@@ -37,8 +40,12 @@ impl GroupCall<'_> {
                 });
             };
             check_metadata_size(group, &metadata)?;
-            let commit =
-                Commit { owned_epochs: &assignments, cursor: &cursor, notes: &metadata, allow_rewind: request.may_go_back };
+            let commit = Commit {
+                owned_epochs: &assignments,
+                cursor: &cursor,
+                notes: &metadata,
+                allow_rewind: request.may_go_back,
+            };
             let now = self.manager.clock().now();
             let (lost, changed) = group.commit(&request.member, commit, self.partitions, now);
             let rows: Vec<_> =
@@ -91,7 +98,9 @@ impl GroupCall<'_> {
         let state = self.manager.catalog().state();
         let origins: BTreeSet<Origin> = cursor.lanes().map(|(lane, _)| lane.origin).collect();
         let is_known = |cursor_origin: &Origin| {
-            state.region(cursor_origin.region).is_some_and(|region| region.origins().any(|origin| origin == *cursor_origin))
+            state
+                .region(cursor_origin.region)
+                .is_some_and(|region| region.origins().any(|origin| origin == *cursor_origin))
         };
         if origins.iter().all(is_known) {
             return Ok(());
@@ -118,7 +127,10 @@ fn check_metadata_size(group: &Group, metadata: &OffsetMetadata) -> Result<(), A
         return Ok(());
     }
     let other_lanes = group.committed_lanes().filter(|position| !metadata.contains_key(&position.lane));
-    let bytes = other_lanes.map(|position| position.note.len()).chain(metadata.values().map(String::len)).sum::<usize>();
+    let bytes = other_lanes
+        .map(|position| position.note.len())
+        .chain(metadata.values().map(String::len))
+        .sum::<usize>();
     if bytes <= MAX_METADATA_BYTES {
         return Ok(());
     }
@@ -131,11 +143,12 @@ fn check_metadata_size(group: &Group, metadata: &OffsetMetadata) -> Result<(), A
 
 /// Converts the group's committed positions to API messages.
 pub(super) fn committed_positions(group: &Group) -> Vec<v1::CommittedLane> {
-    let to_message = |CommittedPosition { lane, next, committed_at, note }: CommittedPosition<'_>| v1::CommittedLane {
-        lane: Some(lane.into()),
-        next: next.0,
-        committed_ms: committed_at.0,
-        note: note.to_owned(),
-    };
+    let to_message =
+        |CommittedPosition { lane, next, committed_at, note }: CommittedPosition<'_>| v1::CommittedLane {
+            lane: Some(lane.into()),
+            next: next.0,
+            committed_ms: committed_at.0,
+            note: note.to_owned(),
+        };
     group.committed_lanes().map(to_message).collect()
 }

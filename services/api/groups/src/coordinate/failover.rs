@@ -11,12 +11,12 @@ use meridian_coordination::stored::GroupId;
 use meridian_types::RegionId;
 use meridian_wire::{ApiError, Reason, v1};
 
-use super::super::routing::{RegionUnreachable, RemoteGroupStatus, RegionStatuses};
-use super::super::lookup::highest_term;
 use super::super::errors::not_leader;
+use super::super::lookup::highest_term;
+use super::super::routing::{RegionStatuses, RegionUnreachable, RemoteGroupStatus};
 use super::{GroupCall, MAX_GLOBAL_WAIT};
 use crate::manager::GroupManager;
-use crate::runtime::coordinator::{GroupCell, Coordinator, ActiveRegion, GroupState};
+use crate::runtime::coordinator::{ActiveRegion, Coordinator, GroupCell, GroupState};
 
 /// A standby region takes over after a global group has had no active members for this long. The active region notices
 /// a lost connection sooner: it queries every second, with a one-second timeout.
@@ -81,7 +81,8 @@ impl GroupCall<'_> {
                     return Ok(());
                 }
                 let status = self.manager.group_status_in(region, &self.id).await;
-                if let Some(active_at) = status.filter(|status| status.is_active).and_then(|status| last_active_at(&status.group))
+                if let Some(active_at) =
+                    status.filter(|status| status.is_active).and_then(|status| last_active_at(&status.group))
                 {
                     self.state()?.active_region = ActiveRegion::Remote(region, active_at);
                 }
@@ -132,7 +133,9 @@ impl GroupCall<'_> {
         {
             let mut state = self.state()?;
             let is_active_global = |group: &Group| group.is_global && !group.members.is_empty();
-            if !state.group.as_ref().is_some_and(is_active_global) || state.regions_queried_at.elapsed() < REGION_QUERY_INTERVAL {
+            if !state.group.as_ref().is_some_and(is_active_global)
+                || state.regions_queried_at.elapsed() < REGION_QUERY_INTERVAL
+            {
                 return Ok(());
             }
             state.regions_queried_at = Instant::now();
@@ -157,7 +160,9 @@ impl GroupCall<'_> {
             let state = self.state()?;
             match &state.group {
                 Some(group) => {
-                    group.is_global && group.members.is_empty() && state.regions_queried_at.elapsed() >= REGION_QUERY_INTERVAL
+                    group.is_global
+                        && group.members.is_empty()
+                        && state.regions_queried_at.elapsed() >= REGION_QUERY_INTERVAL
                 }
                 None => creates_global && state.active_region == ActiveRegion::Local,
             }
@@ -239,7 +244,10 @@ fn may_take_over(state: &GroupState) -> bool {
 }
 
 /// Finds a region that reports itself as active for a group of this scope.
-pub(super) fn find_active_region(statuses: &RegionStatuses, scope: v1::GroupScope) -> Option<(RegionId, &RemoteGroupStatus)> {
+pub(super) fn find_active_region(
+    statuses: &RegionStatuses,
+    scope: v1::GroupScope,
+) -> Option<(RegionId, &RemoteGroupStatus)> {
     statuses.iter().find_map(|(region, status)| {
         let status = status.as_ref().ok()?.as_ref()?;
         (status.is_active && status.group.scope() == scope).then_some((*region, status))

@@ -3,8 +3,8 @@
 use meridian_coordination::group::Group;
 use meridian_wire::{ApiError, Reason};
 
-use super::super::protection::unprotect_hint;
 use super::super::errors::not_found;
+use super::super::protection::unprotect_hint;
 use super::{GroupCall, active_elsewhere_error};
 
 impl GroupCall<'_> {

@@ -3,11 +3,11 @@
 use std::time::{Duration, Instant};
 
 use meridian_coordination::queue::Queue;
-use meridian_coordination::queue_settings::{resolve, millis};
+use meridian_coordination::queue_settings::{millis, resolve};
 use meridian_wire::{ApiError, Reason, v1};
 
-use super::super::queue::handle::lease_lost;
 use super::super::errors::{RETRY_AFTER, invalid};
+use super::super::queue::handle::lease_lost;
 use super::{GroupCall, MAX_GLOBAL_WAIT};
 use crate::queue::exposure::exposes_dead_letters;
 use crate::runtime::coordinator::ActiveRegion;
@@ -24,7 +24,10 @@ impl GroupCall<'_> {
         loop {
             let (is_global, is_standby) = {
                 let state = self.state()?;
-                (state.group.as_ref().map(|group| group.is_global), state.active_region != ActiveRegion::Local)
+                (
+                    state.group.as_ref().map(|group| group.is_global),
+                    state.active_region != ActiveRegion::Local,
+                )
             };
             if is_standby || is_global == Some(true) {
                 // Limit the long poll, because the active region is only checked between requests.
@@ -40,7 +43,8 @@ impl GroupCall<'_> {
             }
             let queue_handle = self.queue_handle()?;
             match queue_handle.receive(&request).await {
-                Err(error) if error.reason == Reason::GroupNotFound && self.is_superseded(queue_handle.term)? => {}
+                Err(error)
+                    if error.reason == Reason::GroupNotFound && self.is_superseded(queue_handle.term)? => {}
                 result => return result,
             }
         }
@@ -63,8 +67,7 @@ impl GroupCall<'_> {
 
     /// A worker needs no permission to publish dead letters, so it must not create a queue whose dead letters reach another team.
     fn check_default_dead_letters(&self) -> Result<(), ApiError> {
-        let settings =
-            resolve(v1::QueueSettings::default(), &self.stream, &self.id.name).map_err(invalid)?;
+        let settings = resolve(v1::QueueSettings::default(), &self.stream, &self.id.name).map_err(invalid)?;
         let catalog = self.manager.catalog().state();
         let row = catalog.stream(self.id.stream);
         if !row.is_some_and(|row| exposes_dead_letters(self.manager, row, &settings.dead_letters)) {
@@ -82,7 +85,9 @@ impl GroupCall<'_> {
 
     pub(super) async fn settle(&self, request: &v1::SettleRequest) -> Result<v1::SettleResponse, ApiError> {
         let active_region = self.state()?.active_region;
-        let ActiveRegion::Remote(region, _) = active_region else { return self.queue_handle()?.settle(request).await };
+        let ActiveRegion::Remote(region, _) = active_region else {
+            return self.queue_handle()?.settle(request).await;
+        };
         if self.manager.group_status_in(region, &self.id).await.is_none() {
             // The leases stay valid if this region takes over.
             let message = format!(

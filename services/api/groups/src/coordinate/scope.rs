@@ -3,10 +3,10 @@
 use meridian_types::RegionId;
 use meridian_wire::{ApiError, v1};
 
-use super::super::lookup::highest_term;
 use super::super::errors::{invalid, not_found};
+use super::super::lookup::highest_term;
 use super::GroupCall;
-use super::failover::{find_active_region, apply_region_statuses, regional_conflict_error};
+use super::failover::{apply_region_statuses, find_active_region, regional_conflict_error};
 
 impl GroupCall<'_> {
     /// Handles `UpdateGroup`.

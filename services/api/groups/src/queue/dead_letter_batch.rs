@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use meridian_batch::{BatchBuilder, BatchError, Codec, Event, Header, Limits, Producer};
 use meridian_coordination::queue::EventContent;
-use meridian_coordination::queue::jobs::EventPosition;
 use meridian_coordination::queue::dead_letters::{FailedJob, is_dead_letter_header, to_dead_letter};
+use meridian_coordination::queue::jobs::EventPosition;
 use meridian_types::Timestamp;
 use meridian_wire::v1;
 
@@ -40,7 +40,8 @@ impl DraftBatch<'_> {
                 break;
             }
             let content = self.events.get(&letter.position);
-            let mut event = to_dead_letter(content.cloned().unwrap_or_default(), letter, self.stream, self.queue);
+            let mut event =
+                to_dead_letter(content.cloned().unwrap_or_default(), letter, self.stream, self.queue);
             if content.is_none() {
                 event
                     .headers
@@ -117,7 +118,8 @@ mod tests {
         };
         let letters: Vec<FailedJob> = (0..values.len() as u64).map(letter).collect();
         let event = |size: usize| Event { value: Some(vec![0_u8; size * MIB].into()), ..Event::default() };
-        let events = letters.iter().zip(values).map(|(letter, size)| (letter.position, event(*size))).collect();
+        let events =
+            letters.iter().zip(values).map(|(letter, size)| (letter.position, event(*size))).collect();
         let producer = Producer { id: ProducerId(1), epoch: ProducerEpoch(0), sequence: Sequence::ZERO };
         let draft = DraftBatch { stream: "jobs", queue: "billing", producer, letters: &letters, events };
         let limits = Limits { event_bytes: limit * MIB, ..Limits::DEFAULT };

@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use meridian_batch::{Limits, Producer, Record, Sequence, decode, outside_transaction};
-use meridian_coordination::queue::key_hash;
+use meridian_coordination::queue::dead_letters::{
+    DeadLetterBatch, DeadLetterInfo, DeadLetterStream, parse_dead_letter,
+};
 use meridian_coordination::queue::jobs::EventPosition;
-use meridian_coordination::queue::dead_letters::{DeadLetterStream, DeadLetterInfo, DeadLetterBatch, parse_dead_letter};
-use meridian_coordination::queue::redrive::{RedriveEntry, RedriveStep, RedriveBatch};
+use meridian_coordination::queue::key_hash;
+use meridian_coordination::queue::redrive::{RedriveBatch, RedriveEntry, RedriveStep};
 use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::catalog::{Change, CreateStream, Outcome, StreamRow, StreamSettings};
 use meridian_types::limits::{BATCH_BYTES, EVENT_BYTES};
@@ -18,9 +20,9 @@ use meridian_types::{Cursor, Hlc, Lane, Offset, Partition, ProducerEpoch, Stream
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
-use super::handle::QueueHandle;
-use super::fetch::FetchedEvents;
 use super::dead_letter_batch::{DraftBatch, TARGET_BATCH_BYTES, into_event, is_complete};
+use super::fetch::FetchedEvents;
+use super::handle::QueueHandle;
 use meridian_gateway::publish::batch::{AckPolicy, BatchSource, batch_error};
 use meridian_gateway::publish::limits::batch_limits;
 use meridian_reads::lane_read::{LaneBatch, damaged};
@@ -73,7 +75,11 @@ impl QueueHandle {
     pub async fn publish_dead_letters(&self) -> Result<(), ApiError> {
         let ((pending, last, name), mut ticket) = self.update(|work, _| {
             let queue = &work.queue;
-            (queue.pending_dead_letters(MAX_BATCH_LETTERS), queue.last_dead_letter_batch().cloned(), queue.settings.dead_letter_stream.clone())
+            (
+                queue.pending_dead_letters(MAX_BATCH_LETTERS),
+                queue.last_dead_letter_batch().cloned(),
+                queue.settings.dead_letter_stream.clone(),
+            )
         })?;
         let Some((mut letters, retried_batch)) = pending else { return Ok(()) };
         let row = match &retried_batch {
@@ -88,7 +94,9 @@ impl QueueHandle {
         let positions = letters.iter().map(|letter| letter.position).collect();
         let FetchedEvents { found, unavailable, deferred } = self.fetch_events(positions, max_bytes).await;
         if retried_batch.is_none() {
-            letters.retain(|letter| !unavailable.contains(&letter.position.lane) && !deferred.contains(&letter.position));
+            letters.retain(|letter| {
+                !unavailable.contains(&letter.position.lane) && !deferred.contains(&letter.position)
+            });
         }
         if letters.is_empty() || retried_batch.is_some() && !unavailable.is_empty() {
             return Err(ApiError::new(
@@ -105,7 +113,13 @@ impl QueueHandle {
         let batch_producer = Producer { id: producer, epoch: ProducerEpoch(0), sequence };
         let stream = self.source_stream().map(|row| row.name.to_string()).unwrap_or_default();
         let events = found.into_iter().map(|(position, content)| (position, into_event(content))).collect();
-        let draft = DraftBatch { stream: &stream, queue: &self.id.name, producer: batch_producer, letters: &letters, events };
+        let draft = DraftBatch {
+            stream: &stream,
+            queue: &self.id.name,
+            producer: batch_producer,
+            letters: &letters,
+            events,
+        };
         let limits = batch_limits(self.manager.gateway(), &row, BatchSource::Client(None));
         let encoded = if retried_batch.is_none() { draft.encode(limits) } else { draft.encode_retry(limits) };
         let (encoded, count) = encoded.map_err(batch_error)?;
@@ -192,8 +206,9 @@ impl QueueHandle {
 
     /// Returns the streams that contain the queue's dead letters, oldest first. New dead letters go to the last one.
     async fn dead_letter_streams(&self) -> Result<Vec<Arc<StreamRow>>, ApiError> {
-        let ((name, streams), _) =
-            self.update(|work, _| (work.queue.settings.dead_letter_stream.clone(), work.queue.dead_letter_streams()))?;
+        let ((name, streams), _) = self.update(|work, _| {
+            (work.queue.settings.dead_letter_stream.clone(), work.queue.dead_letter_streams())
+        })?;
         let current = self.find_dead_letter_stream(&stream_name(&name)?).await?;
         let state = self.manager.catalog().state();
         let is_current = |id: &StreamId| current.as_ref().is_some_and(|current| current.id == *id);
@@ -206,7 +221,11 @@ impl QueueHandle {
     fn dead_letter_lanes(&self, stream_state: &DeadLetterStream) -> BTreeSet<Lane> {
         let (state, home) = (self.manager.catalog().state(), self.manager.host().local_origin());
         let origins = state.region(home.region).into_iter().flat_map(|region| region.origins());
-        let local = origins.map(|origin| Lane { stream: stream_state.redrive_cursor.stream, partition: Partition(0), origin });
+        let local = origins.map(|origin| Lane {
+            stream: stream_state.redrive_cursor.stream,
+            partition: Partition(0),
+            origin,
+        });
         local.chain(stream_state.end.lanes().map(|(lane, _)| lane)).collect()
     }
 
@@ -216,7 +235,11 @@ impl QueueHandle {
 
     /// Reads the next events of a dead-letter lane, each with the offset that follows it. The result is empty at the
     /// end of the lane.
-    async fn read_dead_letters(&self, lane: Lane, from: Offset) -> Result<Vec<(Offset, Option<StoredDeadLetter>)>, ApiError> {
+    async fn read_dead_letters(
+        &self,
+        lane: Lane,
+        from: Offset,
+    ) -> Result<Vec<(Offset, Option<StoredDeadLetter>)>, ApiError> {
         let (batches, end, _permit) = self.manager.read_batches(lane, from).await?;
         if from >= end {
             return Ok(Vec::new());
@@ -231,7 +254,9 @@ impl QueueHandle {
                 && stored_at >= created
                 && !stream_state.is_obsolete(EventPosition { lane, offset }, letter.position)
         };
-        let read = tokio::task::spawn_blocking(move || decode_dead_letters(lane, from, batches, belongs_to_queue)).await;
+        let read =
+            tokio::task::spawn_blocking(move || decode_dead_letters(lane, from, batches, belongs_to_queue))
+                .await;
         read.map_err(|_| self.manager.not_ready())?
     }
 
@@ -257,7 +282,10 @@ impl QueueHandle {
     }
 
     /// Returns the dead letter of an event, unless it has been redriven.
-    pub async fn find_dead_letter(&self, position: EventPosition) -> Result<Option<DeadLetterInfo>, ApiError> {
+    pub async fn find_dead_letter(
+        &self,
+        position: EventPosition,
+    ) -> Result<Option<DeadLetterInfo>, ApiError> {
         let mut found = None;
         for row in self.dead_letter_streams().await? {
             let stream_state = self.dead_letter_state(row.id)?;
@@ -276,12 +304,18 @@ impl QueueHandle {
         let Ok((streams, _)) = self.update(|work, _| work.queue.dead_letter_streams()) else { return };
         for stream in streams {
             let exists = self.manager.catalog().state().stream(stream).is_some();
-            let Some(stream_state) = self.dead_letter_state(stream).ok().filter(|stream_state| exists && stream_state.needs_recount) else {
+            let Some(stream_state) = self
+                .dead_letter_state(stream)
+                .ok()
+                .filter(|stream_state| exists && stream_state.needs_recount)
+            else {
                 continue;
             };
             let mut valid = 0;
             let visit = |position: EventPosition, _: DeadLetterInfo| {
-                valid += u64::from(position.offset < stream_state.end.next(position.lane.origin, position.lane.partition));
+                valid += u64::from(
+                    position.offset < stream_state.end.next(position.lane.origin, position.lane.partition),
+                );
             };
             if self.scan_dead_letters(&stream_state, visit).await.is_ok() {
                 // If the queue was deleted or reset meanwhile, the count is obsolete.
@@ -341,13 +375,16 @@ impl QueueHandle {
             };
             let letters = letters.into_iter().map(|(next, stored)| (next, stored.map(redriven))).collect();
             let part = RedriveBatch { lane, from, letters };
-            let (next, ticket) = self.update(|work, _| work.queue.redrive(part, call.max_events, &call.id))?;
+            let (next, ticket) =
+                self.update(|work, _| work.queue.redrive(part, call.max_events, &call.id))?;
             self.cell.event_available.notify_one();
             self.wait_persisted(ticket).await?;
             match next {
                 // `None` means that another request has redriven these dead letters.
                 None | Some(RedriveStep::Continue) => {}
-                Some(RedriveStep::RetryLater) if Instant::now() < call.confirm_deadline => tokio::time::sleep(CONFIRM_POLL_INTERVAL).await,
+                Some(RedriveStep::RetryLater) if Instant::now() < call.confirm_deadline => {
+                    tokio::time::sleep(CONFIRM_POLL_INTERVAL).await
+                }
                 Some(RedriveStep::RetryLater | RedriveStep::Done) => return Ok(false),
             }
         }
@@ -409,10 +446,13 @@ fn decode_dead_letters(
         for (number, Record { event, .. }) in (1..).zip(records) {
             let next_offset = base.plus(number);
             if next_offset > from {
-                let letter =
-                    parse_dead_letter(&event.headers).filter(|letter| belongs_to_queue(letter, base.plus(number - 1), stored_at));
+                let letter = parse_dead_letter(&event.headers)
+                    .filter(|letter| belongs_to_queue(letter, base.plus(number - 1), stored_at));
                 let is_complete = is_complete(&event);
-                letters.push((next_offset, letter.map(|letter| StoredDeadLetter { letter, key: event.key, is_complete })));
+                letters.push((
+                    next_offset,
+                    letter.map(|letter| StoredDeadLetter { letter, key: event.key, is_complete }),
+                ));
             }
         }
     }

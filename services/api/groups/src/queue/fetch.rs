@@ -9,12 +9,12 @@ use meridian_types::limits::BATCH_BYTES;
 use meridian_types::{Hlc, Lane, NodeId, Offset};
 use meridian_wire::{ApiError, Reason, v1};
 
-use super::handle::QueueHandle;
 use super::dead_letter_batch::original_event;
+use super::handle::QueueHandle;
 use crate::manager::GroupManager;
-use meridian_reads::routed_read::read_in_region;
 use meridian_reads::lane_read::{LaneBatch, LaneRead, damaged, read_with_permit};
 use meridian_reads::peers::PeerError;
+use meridian_reads::routed_read::read_in_region;
 
 /// Size of one read. A larger batch is returned whole.
 const READ_BYTES: usize = 128 * 1024;
@@ -32,21 +32,34 @@ pub(super) struct FetchedEvents {
 impl QueueHandle {
     /// Reads events of the queue's stream, up to about `max_bytes` but at least one. A redriven event that the stream
     /// no longer retains is read from its dead letter.
-    pub(super) async fn fetch_events(&self, mut positions: Vec<EventPosition>, max_bytes: usize) -> FetchedEvents {
+    pub(super) async fn fetch_events(
+        &self,
+        mut positions: Vec<EventPosition>,
+        max_bytes: usize,
+    ) -> FetchedEvents {
         let mut fetched = self.read_positions(&positions, max_bytes).await;
-        positions.retain(|position| !fetched.found.contains_key(position) && !fetched.deferred.contains(position));
+        positions
+            .retain(|position| !fetched.found.contains_key(position) && !fetched.deferred.contains(position));
         if positions.is_empty() {
             return fetched;
         }
         let letters = self.update(|work, _| {
-            positions.iter().filter_map(|position| Some((*position, work.queue.redriven_from(*position)?))).collect()
+            positions
+                .iter()
+                .filter_map(|position| Some((*position, work.queue.redriven_from(*position)?)))
+                .collect()
         });
-        let mut letters: BTreeMap<EventPosition, EventPosition> = letters.map(|(letters, _)| letters).unwrap_or_default();
+        let mut letters: BTreeMap<EventPosition, EventPosition> =
+            letters.map(|(letters, _)| letters).unwrap_or_default();
         letters.retain(|_, letter| self.manager.catalog().state().stream(letter.lane.stream).is_some());
         let letter_positions: Vec<EventPosition> = letters.values().copied().collect();
         let mut fetched_letters = self.read_positions(&letter_positions, max_bytes).await;
         for (position, letter) in letters {
-            if let Some(content) = fetched_letters.found.remove(&letter).and_then(|dead_letter| original_event(dead_letter, position)) {
+            if let Some(content) = fetched_letters
+                .found
+                .remove(&letter)
+                .and_then(|dead_letter| original_event(dead_letter, position))
+            {
                 fetched.found.insert(position, content);
             } else if fetched_letters.deferred.contains(&letter) {
                 fetched.deferred.insert(position);
@@ -69,9 +82,13 @@ impl QueueHandle {
         for (lane, offsets) in lanes {
             match self.manager.read_offsets(lane, offsets, remaining_bytes).await {
                 Ok((found, deferred)) => {
-                    remaining_bytes = remaining_bytes.saturating_sub(found.values().map(EventContent::bytes).sum());
-                    fetched.deferred.extend(deferred.into_iter().map(|offset| EventPosition { lane, offset }));
-                    let found = found.into_iter().map(|(offset, content)| (EventPosition { lane, offset }, content));
+                    remaining_bytes =
+                        remaining_bytes.saturating_sub(found.values().map(EventContent::bytes).sum());
+                    fetched
+                        .deferred
+                        .extend(deferred.into_iter().map(|offset| EventPosition { lane, offset }));
+                    let found =
+                        found.into_iter().map(|(offset, content)| (EventPosition { lane, offset }, content));
                     fetched.found.extend(found);
                 }
                 Err(error) => {
@@ -158,16 +175,21 @@ impl GroupManager {
         Ok(found)
     }
 
-    async fn read_remote_batches(&self, node: NodeId, lane: Lane, from: Offset) -> Result<Vec<LaneBatch>, PeerError> {
+    async fn read_remote_batches(
+        &self,
+        node: NodeId,
+        lane: Lane,
+        from: Offset,
+    ) -> Result<Vec<LaneBatch>, PeerError> {
         let read = || self.reads().peers().read_lane(node, lane, from, READ_BYTES as u64);
         Ok(read_with_permit(&self.gateway().budgets().delivery, READ_BYTES, read).await?.0)
     }
 
     fn is_any_region_unreachable(&self) -> bool {
         let state = self.catalog().state();
-        state
-            .nodes()
-            .any(|node| self.reads().is_remote_node(node.id) && self.reads().unreachable_nodes().contains(node.id))
+        state.nodes().any(|node| {
+            self.reads().is_remote_node(node.id) && self.reads().unreachable_nodes().contains(node.id)
+        })
     }
 
     /// Extracts the events at the given offsets, decompressing one batch at a time.
@@ -242,8 +264,7 @@ mod tests {
                 fate: Default::default(),
             }
         };
-        let batches =
-            vec![batch(10, &["a", "b", "c"]), LaneBatch::gap_before(Offset(20)), batch(20, &["d"])];
+        let batches = vec![batch(10, &["a", "b", "c"]), LaneBatch::gap_before(Offset(20)), batch(20, &["d"])];
         let offsets = BTreeSet::from([11, 12, 15, 20, 21].map(Offset));
         let extracted = extract_events(Lane::default(), batches, &offsets).unwrap();
         let actual: Vec<_> = extracted

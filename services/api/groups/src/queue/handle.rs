@@ -7,17 +7,17 @@ use bytes::{Buf as _, BufMut as _};
 use meridian_coordination::group::Now;
 use meridian_coordination::queue::jobs::EventPosition;
 use meridian_coordination::queue::{LeaseLost, Outcome};
-use meridian_coordination::queue_settings::{check_lease, check_delay};
+use meridian_coordination::queue_settings::{check_delay, check_lease};
 use meridian_coordination::stored::GroupId;
 use meridian_types::{Lane, Offset, Origin, StreamId, Timestamp, murmur2};
 use meridian_wire::{ApiError, Reason, v1};
 use v1::get_queued_event_response::State;
-use v1::settlement::Outcome as LogWindow;
+use v1::settlement::Outcome as WireOutcome;
 
-use super::super::errors::{invalid, not_found, not_persisted, not_leader};
+use super::super::errors::{invalid, not_found, not_leader, not_persisted};
 use crate::manager::GroupManager;
 use crate::queue::transactions::withheld_by_transaction;
-use crate::runtime::coordinator::{GroupCell, Coordinator, QueueState};
+use crate::runtime::coordinator::{Coordinator, GroupCell, QueueState};
 use crate::runtime::row_writer::WriteTicket;
 
 /// Size of an encoded lease: queue name hash u32 ‖ stream u64 ‖ partition u32 ‖ origin u32 ‖ offset u64 ‖ lease number
@@ -42,7 +42,10 @@ impl QueueHandle {
     ///
     /// # Errors
     /// NOT_LEADER if this node is no longer the coordinator. GROUP_NOT_FOUND if the queue was deleted or reset.
-    pub fn update<T>(&self, change: impl FnOnce(&mut QueueState, Now) -> T) -> Result<(T, WriteTicket), ApiError> {
+    pub fn update<T>(
+        &self,
+        change: impl FnOnce(&mut QueueState, Now) -> T,
+    ) -> Result<(T, WriteTicket), ApiError> {
         let mut guard = self.cell.lock().ok_or_else(not_leader)?;
         let (state, now) = (&mut *guard, self.manager.now());
         let work = state.queue_state.as_mut().filter(|work| work.queue.term == self.term);
@@ -87,7 +90,11 @@ impl QueueHandle {
         Box::pin(self.manager.refresh_retention(&self.cell)).await;
         let ((response, dead_letters, is_redriven), ticket) = self.update(|work, now| {
             work.queue.tick(now);
-            (work.queue.event_status(position), work.queue.dead_letter_count(), work.queue.redriven_from(position).is_some())
+            (
+                work.queue.event_status(position),
+                work.queue.dead_letter_count(),
+                work.queue.redriven_from(position).is_some(),
+            )
         })?;
         self.wait_persisted(ticket).await?;
         let response = self.explain_if_before_start(position, response);
@@ -111,10 +118,13 @@ impl QueueHandle {
             },
             // The event was never delivered, so the queue may not be tracking it.
             State::Waiting if response.tries == 0 && !is_redriven => {
-                let Some((_, hlc)) = self.manager.gateway().find_frame(position.lane, position.offset).await?
+                let Some((_, hlc)) =
+                    self.manager.gateway().find_frame(position.lane, position.offset).await?
                 else {
-                    let message =
-                        format!("offset {} of the requested lane has no event in this region", position.offset);
+                    let message = format!(
+                        "offset {} of the requested lane has no event in this region",
+                        position.offset
+                    );
                     return Err(invalid(message));
                 };
                 let (until, _) = self.update(|work, now| work.queue.delayed_until(position, hlc, now))?;
@@ -131,12 +141,18 @@ impl QueueHandle {
 
     /// Adds a reason if the event precedes the queue's start. Such an event counts as settled although it was never
     /// processed.
-    fn explain_if_before_start(&self, position: EventPosition, response: v1::GetQueuedEventResponse) -> v1::GetQueuedEventResponse {
+    fn explain_if_before_start(
+        &self,
+        position: EventPosition,
+        response: v1::GetQueuedEventResponse,
+    ) -> v1::GetQueuedEventResponse {
         let start_offset = self.cell.lock().and_then(|state| {
             let start = &state.group.as_ref()?.start;
             Some(start.next(position.lane.origin, position.lane.partition))
         });
-        if response.state() != State::Done || start_offset.is_none_or(|start_offset| position.offset >= start_offset) {
+        if response.state() != State::Done
+            || start_offset.is_none_or(|start_offset| position.offset >= start_offset)
+        {
             return response;
         }
         v1::GetQueuedEventResponse {
@@ -192,20 +208,20 @@ fn parse_settlement(
         ));
     }
     let outcome = match settlement.outcome.as_ref() {
-        Some(Said::Done(true)) => Outcome::Done,
-        None | Some(Said::Done(false)) => {
+        Some(WireOutcome::Done(true)) => Outcome::Done,
+        None | Some(WireOutcome::Done(false)) => {
             return Err(invalid("a settlement has no outcome: specify done, extend_ms, give_back or reject"));
         }
-        Some(Said::ExtendMs(time)) => {
+        Some(WireOutcome::ExtendMs(time)) => {
             check_lease(*time, "extend_ms").map_err(invalid)?;
             Outcome::Extend(Duration::from_millis(*time))
         }
-        Some(Said::GiveBack(v1::GiveBack { delay_ms, reason, untried })) => {
+        Some(WireOutcome::GiveBack(v1::GiveBack { delay_ms, reason, untried })) => {
             check_delay(delay_ms.unwrap_or(0), "give_back.delay_ms").map_err(invalid)?;
             let delay = delay_ms.map(Duration::from_millis);
             Outcome::Retry { delay, reason: reason.clone(), untried: *untried }
         }
-        Some(Said::Reject(reason)) => Outcome::Reject(reason.clone()),
+        Some(WireOutcome::Reject(reason)) => Outcome::Reject(reason.clone()),
     };
     Ok((position, number, outcome))
 }
@@ -226,11 +242,16 @@ mod tests {
         let position = EventPosition { lane, offset: Offset(77) };
         let lease = encode_lease(&queue("mails", 5), position, 9);
         let parse = |queue: GroupId, lease: &[u8], is_deleted| {
-            let settlement = v1::Settlement { lease: lease.to_vec().into(), outcome: Some(Said::Done(true)) };
+            let settlement =
+                v1::Settlement { lease: lease.to_vec().into(), outcome: Some(WireOutcome::Done(true)) };
             parse_settlement(&queue, &settlement, |_| is_deleted).map_err(|error| error.message)
         };
         assert_eq!(parse(queue("mails", 5), &lease, false), Ok((position, 9, Outcome::Done)));
-        assert_eq!(parse(queue("mails", 6), &lease, true), Ok((position, 9, Outcome::Done)), "it is lost there");
+        assert_eq!(
+            parse(queue("mails", 6), &lease, true),
+            Ok((position, 9, Outcome::Done)),
+            "it is lost there"
+        );
         for other in [queue("bills", 5), queue("mails", 6)] {
             assert!(parse(other, &lease, false).unwrap_err().contains("another queue or stream"));
         }
@@ -245,16 +266,19 @@ mod tests {
     fn rejects_settlement_without_valid_outcome() {
         let parse = |outcome| {
             let queue = queue("mails", 0);
-            let lease = encode_lease(&queue, EventPosition { lane: Lane::default(), offset: Offset(0) }, 1).into();
+            let lease =
+                encode_lease(&queue, EventPosition { lane: Lane::default(), offset: Offset(0) }, 1).into();
             parse_settlement(&queue, &v1::Settlement { lease, outcome }, |_| false)
                 .map(|(_, _, outcome)| outcome)
         };
-        assert_eq!(parse(Some(Said::Done(true))), Ok(Outcome::Done));
-        assert_eq!(parse(Some(Said::ExtendMs(5_000))), Ok(Outcome::Extend(Duration::from_secs(5))));
-        for invalid_outcome in [None, Some(Said::Done(false)), Some(Said::ExtendMs(10))] {
+        assert_eq!(parse(Some(WireOutcome::Done(true))), Ok(Outcome::Done));
+        assert_eq!(parse(Some(WireOutcome::ExtendMs(5_000))), Ok(Outcome::Extend(Duration::from_secs(5))));
+        for invalid_outcome in [None, Some(WireOutcome::Done(false)), Some(WireOutcome::ExtendMs(10))] {
             assert_eq!(parse(invalid_outcome).unwrap_err().reason, Reason::InvalidArgument);
         }
         let too_long = v1::GiveBack { delay_ms: Some(900_001), ..v1::GiveBack::default() };
-        assert!(parse(Some(Said::GiveBack(too_long))).unwrap_err().message.contains("give_back.delay_ms"));
+        assert!(
+            parse(Some(WireOutcome::GiveBack(too_long))).unwrap_err().message.contains("give_back.delay_ms")
+        );
     }
 }

@@ -65,7 +65,8 @@ pub(crate) async fn restore_queue(
     shard: ShardId,
     memory: &Arc<GroupMemory>,
 ) -> Result<Queue, ApiError> {
-    let (mut restorer, mut reservation) = (QueueLoader::new(initial, id, manager.now()), MemoryReservation::new(memory));
+    let (mut restorer, mut reservation) =
+        (QueueLoader::new(initial, id, manager.now()), MemoryReservation::new(memory));
     for prefix in restorer.key_prefixes.clone() {
         let mut pager = RowPager::new(shard, prefix);
         while let Some(page) = pager.next_page(manager).await? {

@@ -19,7 +19,8 @@ impl QueueHandle {
     /// events.
     pub fn start_tasks(&self, has_worker: bool) -> Result<(), ApiError> {
         let ((starts_maintenance, starts_reader), _) = self.update(|work, now| {
-            let starts_maintenance = !work.queue.is_idle() && !std::mem::replace(&mut work.has_maintenance_task, true);
+            let starts_maintenance =
+                !work.queue.is_idle() && !std::mem::replace(&mut work.has_maintenance_task, true);
             if !has_worker {
                 return (starts_maintenance, false);
             }

@@ -3,16 +3,16 @@
 //!
 //! A state change, such as a lease, is reported only after the log has persisted it.
 
-pub mod maintenance;
-mod dead_letters;
-pub mod handle;
-mod fetch;
-pub(crate) mod exposure;
 mod dead_letter_batch;
+mod dead_letters;
+pub(crate) mod exposure;
+mod fetch;
+pub mod handle;
 pub(crate) mod load;
+pub mod maintenance;
 mod reader;
 mod receive;
 mod restore;
+pub mod resume;
 pub mod retention;
 mod transactions;
-pub mod resume;

@@ -91,7 +91,8 @@ impl QueueHandle {
             ..v1::SubscribeStart::default()
         };
         let order = if is_ordered { DeliveryOrder::MirroredByKey } else { DeliveryOrder::ByLane };
-        let (mut responses, mut end) = open_with_auto_credit(self.manager.gateway().clone(), start, order, None).await?;
+        let (mut responses, mut end) =
+            open_with_auto_credit(self.manager.gateway().clone(), start, order, None).await?;
         let mut full_since = None;
         loop {
             let ((demand, is_ordered), _) = self.update(|work, now| {
@@ -141,8 +142,8 @@ impl QueueHandle {
             let Some(Out::Events(v1::Events { lane: Some(lane), events, .. })) = &response.response else {
                 return false;
             };
-            let end =
-                Lane::try_from(lane).map_or(0, |lane| known_ends.previous.next(lane.origin, lane.partition).0);
+            let end = Lane::try_from(lane)
+                .map_or(0, |lane| known_ends.previous.next(lane.origin, lane.partition).0);
             events.last().is_some_and(|last| last.offset >= end)
         };
         if !received.iter().any(is_new) {
@@ -153,7 +154,8 @@ impl QueueHandle {
             let end = self.manager.reads().blocked_at(&extent).unwrap_or(extent.end);
             ends.set(extent.lane.origin, extent.lane.partition, end);
         }
-        let has_added_partitions = self.source_stream().is_some_and(|row| !row.past_partition_counts.is_empty());
+        let has_added_partitions =
+            self.source_stream().is_some_and(|row| !row.past_partition_counts.is_empty());
         self.update(|work, _| work.queue.set_ends(ends.lanes(), has_added_partitions))?;
         known_ends.previous = std::mem::replace(&mut known_ends.latest, ends);
         Ok(())

@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use meridian_coordination::queue::jobs::EventPosition;
 use meridian_coordination::queue::lanes::LaneFilter;
-use meridian_coordination::queue::{LeasedEvent, Outcome, LeaseRequest, worker_key};
+use meridian_coordination::queue::{LeaseRequest, LeasedEvent, Outcome, worker_key};
 use meridian_coordination::queue_settings::millis;
 use meridian_types::Lane;
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
 use super::super::errors::{RETRY_AFTER, not_leader};
-use super::handle::{QueueHandle, encode_lease};
 use super::fetch::FetchedEvents;
+use super::handle::{QueueHandle, encode_lease};
 use crate::runtime::coordinator::GroupCell;
 use crate::runtime::row_writer::WriteTicket;
 
@@ -79,7 +79,8 @@ impl QueueHandle {
         let mut was_isolating = false;
         loop {
             // A worker that may not be eligible for an event must not consume the wake-up of one that is.
-            let notified = self.cell.event_available.notified(lease_request.lanes.matches_all() && !was_isolating);
+            let notified =
+                self.cell.event_available.notified(lease_request.lanes.matches_all() && !was_isolating);
             self.start_tasks(true)?;
             let ((leased, next_at, has_caught_up, stalled, is_isolating), ticket) =
                 self.update(|work, now| {
@@ -104,14 +105,16 @@ impl QueueHandle {
             if self.coordinator.memory.is_full() {
                 return Err(self.coordinator.memory.full_error());
             }
-            let deadline = if has_caught_up { deadline } else { deadline.max(started + INITIAL_READ_TIMEOUT) };
+            let deadline =
+                if has_caught_up { deadline } else { deadline.max(started + INITIAL_READ_TIMEOUT) };
             if self.manager.is_draining() {
                 return Err(self.manager.not_ready());
             }
             if Instant::now() >= deadline {
                 return Ok(v1::ReceiveResponse { stalled, ..Default::default() });
             }
-            let wake_at = next_at.map_or(deadline, |at| deadline.min(at.into())).min(Instant::now() + POLL_INTERVAL);
+            let wake_at =
+                next_at.map_or(deadline, |at| deadline.min(at.into())).min(Instant::now() + POLL_INTERVAL);
             tokio::select! {
                 () = notified => {}
                 () = tokio::time::sleep_until(wake_at) => {}
@@ -151,7 +154,8 @@ impl QueueHandle {
         }
         let unread: Vec<EventPosition> =
             leased.iter().filter(|leased| leased.content.is_none()).map(|leased| leased.position).collect();
-        let (persisted, fetched) = tokio::join!(self.wait_persisted(ticket), self.fetch_events(unread, TARGET_RESPONSE_BYTES));
+        let (persisted, fetched) =
+            tokio::join!(self.wait_persisted(ticket), self.fetch_events(unread, TARGET_RESPONSE_BYTES));
         persisted?;
         let FetchedEvents { mut found, unavailable, deferred } = fetched;
         let (mut events, mut bytes, mut lost, mut delayed) =
@@ -215,7 +219,8 @@ impl QueueHandle {
 
 /// Returns whether another event fits into a response of the given size.
 const fn fits_in_response(response_bytes: usize, event_bytes: usize) -> bool {
-    response_bytes == 0 || (response_bytes < TARGET_RESPONSE_BYTES && response_bytes + event_bytes <= MAX_RESPONSE_BYTES)
+    response_bytes == 0
+        || (response_bytes < TARGET_RESPONSE_BYTES && response_bytes + event_bytes <= MAX_RESPONSE_BYTES)
 }
 
 #[cfg(test)]
@@ -226,7 +231,14 @@ mod tests {
 
     #[test]
     fn large_event_gets_its_own_response() {
-        assert!(fits_in_response(TARGET_RESPONSE_BYTES - 1, EVENT_BYTES) && !fits_in_response(TARGET_RESPONSE_BYTES, 1));
-        assert!(fits_in_response(0, BATCH_BYTES) && !fits_in_response(1, BATCH_BYTES) && !fits_in_response(BATCH_BYTES, 1));
+        assert!(
+            fits_in_response(TARGET_RESPONSE_BYTES - 1, EVENT_BYTES)
+                && !fits_in_response(TARGET_RESPONSE_BYTES, 1)
+        );
+        assert!(
+            fits_in_response(0, BATCH_BYTES)
+                && !fits_in_response(1, BATCH_BYTES)
+                && !fits_in_response(BATCH_BYTES, 1)
+        );
     }
 }

@@ -25,7 +25,10 @@ impl QueueHandle {
         let mut jobs = Vec::new();
         for job in &request.jobs {
             let lane = v1::Lane { stream_id: self.id.stream.0, partition: job.partition, origin: job.origin };
-            jobs.push((EventPosition { lane: self.validate_lane(&lane)?, offset: Offset(job.offset) }, job.clone()));
+            jobs.push((
+                EventPosition { lane: self.validate_lane(&lane)?, offset: Offset(job.offset) },
+                job.clone(),
+            ));
         }
         let (repeated, ticket) = self.update(|queue_state, now| {
             let is_unused = !queue_state.is_reading && queue_state.queue.workers().is_empty();

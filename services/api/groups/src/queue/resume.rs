@@ -11,9 +11,9 @@ use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::MissedTickBehavior;
 use v1::ask_group_request::Ask;
 
-use super::super::routing::group_request;
-use super::super::lookup::wait_applied;
 use super::super::errors::not_leader;
+use super::super::lookup::wait_applied;
+use super::super::routing::group_request;
 use crate::manager::GroupManager;
 
 /// Interval between checks for newly led shards.
@@ -31,7 +31,9 @@ pub async fn run_queue_resumer(manager: GroupManager) {
         let home = manager.host().local_origin();
         for shard in manager.host().all() {
             let leader_epoch = shard.progress().leader_epoch.filter(|_| shard.id.origin == home);
-            let Some(epoch) = leader_epoch.filter(|epoch| resumed.get(&shard.id) != Some(epoch)) else { continue };
+            let Some(epoch) = leader_epoch.filter(|epoch| resumed.get(&shard.id) != Some(epoch)) else {
+                continue;
+            };
             let resume = Box::pin(resume_queues(&manager, shard.id));
             match tokio::time::timeout(RESUME_TIMEOUT, resume).await {
                 Ok(Ok(())) => {

@@ -7,7 +7,7 @@ use meridian_types::{Cursor, Lane, Offset, ShardId, StreamId};
 use meridian_wire::ApiError;
 
 use crate::manager::GroupManager;
-use crate::runtime::coordinator::{GroupCell, Coordinator};
+use crate::runtime::coordinator::{Coordinator, GroupCell};
 use meridian_reads::extents::Extent;
 
 impl GroupManager {
@@ -61,7 +61,8 @@ impl GroupManager {
         let Some(unread) = unread.filter(|_| self.gateway().transactions_enabled()) else { return };
         for extent in self.queue_extents(id.stream).await.unwrap_or_default() {
             let first = unread.next(extent.lane.origin, extent.lane.partition);
-            let next = if first < extent.start { first } else { self.next_visible_offset(&extent, first).await };
+            let next =
+                if first < extent.start { first } else { self.next_visible_offset(&extent, first).await };
             if next > first
                 && let Some(mut state) = cell.lock()
                 && let Some(work) = &mut state.queue_state

@@ -20,7 +20,8 @@ pub(super) async fn withheld_by_transaction(
         return None;
     }
     let (batches, _, permit) = manager.read_batches(lane, offset).await.ok()?;
-    let hidden_reason = no_event_reason(batches.iter().find(|batch| (batch.base..batch.next()).contains(&offset))?);
+    let hidden_reason =
+        no_event_reason(batches.iter().find(|batch| (batch.base..batch.next()).contains(&offset))?);
     drop((batches, permit));
     if let Some(reason) = hidden_reason {
         let (state, reason) = (State::NoEvent.into(), reason.to_owned());
@@ -37,7 +38,9 @@ fn no_event_reason(batch: &LaneBatch) -> Option<&'static str> {
     match batch.fate {
         TransactionStatus::Aborted => Some("its transaction was aborted"),
         TransactionStatus::Unknown => Some("the outcome of its transaction is unknown in this region"),
-        TransactionStatus::Committed if batch.is_hidden() => Some("this offset holds a transaction marker, not an event"),
+        TransactionStatus::Committed if batch.is_hidden() => {
+            Some("this offset holds a transaction marker, not an event")
+        }
         TransactionStatus::Committed | TransactionStatus::Open => None,
     }
 }
@@ -56,7 +59,8 @@ mod tests {
         let events = within_transaction(events.build().unwrap());
         let (producer, epoch) = (ProducerId(1), ProducerEpoch(0));
         let marker = Marker { producer, epoch, is_committed: false, number: 1, fences: false };
-        let reason_for = |batch, fate| no_event_reason(&LaneBatch { base: Offset(0), events: 1, hlc: 1, batch, fate });
+        let reason_for =
+            |batch, fate| no_event_reason(&LaneBatch { base: Offset(0), events: 1, hlc: 1, batch, fate });
         assert!(
             reason_for(marker.to_batch(Timestamp(1)).unwrap(), TransactionStatus::Committed)
                 .unwrap()
@@ -64,6 +68,12 @@ mod tests {
         );
         assert!(reason_for(events.clone(), TransactionStatus::Aborted).unwrap().contains("aborted"));
         assert!(reason_for(events.clone(), TransactionStatus::Unknown).unwrap().contains("is unknown"));
-        assert_eq!((reason_for(events.clone(), TransactionStatus::Committed), reason_for(events, TransactionStatus::Open)), (None, None));
+        assert_eq!(
+            (
+                reason_for(events.clone(), TransactionStatus::Committed),
+                reason_for(events, TransactionStatus::Open)
+            ),
+            (None, None)
+        );
     }
 }

@@ -34,7 +34,8 @@ impl CatchUpEstimator {
         if lag == 0 {
             return None;
         }
-        let (at, previous_lag) = oldest.filter(|(at, _)| now.saturating_duration_since(*at) >= MIN_SAMPLE_INTERVAL)?;
+        let (at, previous_lag) =
+            oldest.filter(|(at, _)| now.saturating_duration_since(*at) >= MIN_SAMPLE_INTERVAL)?;
         let handled = previous_lag.checked_sub(lag).filter(|handled| *handled > 0)?;
         let elapsed_ms = now.saturating_duration_since(at).as_millis();
         u64::try_from(u128::from(lag) * elapsed_ms / u128::from(handled)).ok()

@@ -17,9 +17,9 @@ use meridian_types::{Clock, LeaderEpoch, RegionId, ShardId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, OnceCell, watch};
 
-use super::row_writer::{COMMIT_TIMEOUT, RowWriter, CommitError, WriteTicket};
 use super::last_stored::LatestHlcs;
 use super::memory::{GroupMemory, MemoryReservation, estimate_group_bytes};
+use super::row_writer::{COMMIT_TIMEOUT, CommitError, RowWriter, WriteTicket};
 use super::waiters::Waiters;
 
 /// Interval between checks for expired sessions.
@@ -54,7 +54,14 @@ pub struct QueueState {
 impl QueueState {
     pub fn new(queue: Queue) -> Self {
         let last_request_at = Instant::now();
-        Self { queue, last_request_at, is_reading: false, has_caught_up: false, stalled: Vec::new(), has_maintenance_task: false }
+        Self {
+            queue,
+            last_request_at,
+            is_reading: false,
+            has_caught_up: false,
+            stalled: Vec::new(),
+            has_maintenance_task: false,
+        }
     }
 }
 
@@ -119,7 +126,14 @@ pub struct GroupCell {
 impl Default for GroupCell {
     fn default() -> Self {
         let (event_available, prefetch_consumed, maintenance_due, waiting_workers) = Default::default();
-        Self { state: OnceCell::new(), changed: watch::Sender::new(()), event_available, prefetch_consumed, maintenance_due, waiting_workers }
+        Self {
+            state: OnceCell::new(),
+            changed: watch::Sender::new(()),
+            event_available,
+            prefetch_consumed,
+            maintenance_due,
+            waiting_workers,
+        }
     }
 }
 
@@ -175,7 +189,8 @@ impl Coordinator {
 
     /// Queues the changed rows of a work queue for the log.
     pub fn persist_queue(&self, id: &GroupId, state: &mut GroupState) {
-        let rows = state.queue_state.as_mut().map_or_else(Vec::new, |queue_state| queue_state.queue.take_rows(id));
+        let rows =
+            state.queue_state.as_mut().map_or_else(Vec::new, |queue_state| queue_state.queue.take_rows(id));
         if !rows.is_empty() {
             state.ticket = self.writer.enqueue(rows);
         }
@@ -242,7 +257,8 @@ impl Coordinator {
     fn remove_unused(&self, id: &GroupId, cell: &Arc<GroupCell>) {
         let mut cells = self.cells.lock();
         // The last holder may have made a change that is not committed yet.
-        let is_persisted = || cell.state.get().is_none_or(|state| self.writer.is_committed(state.lock().ticket));
+        let is_persisted =
+            || cell.state.get().is_none_or(|state| self.writer.is_committed(state.lock().ticket));
         if Arc::strong_count(cell) == 2 && is_persisted() {
             cells.remove(id);
         }
@@ -275,7 +291,8 @@ impl Coordinators {
     pub fn for_shard(&self, leader: &ShardHandle) -> Option<Arc<Coordinator>> {
         let epoch = leader.progress().leader_epoch?;
         let mut by_shard = self.by_shard.lock();
-        if let Some(existing) = by_shard.get(&leader.id).filter(|existing| existing.epoch == epoch && !existing.is_stale())
+        if let Some(existing) =
+            by_shard.get(&leader.id).filter(|existing| existing.epoch == epoch && !existing.is_stale())
         {
             return Some(existing.clone());
         }

@@ -28,7 +28,9 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// Estimates a group's memory, excluding the events of its queue.
 pub(super) fn estimate_group_bytes(group: Option<&Group>) -> usize {
     GROUP_OVERHEAD_BYTES
-        + group.map_or(0, |group| group.members.len() * MEMBER_BYTES + group.ownership.len() * PARTITION_BYTES + group.note_bytes)
+        + group.map_or(0, |group| {
+            group.members.len() * MEMBER_BYTES + group.ownership.len() * PARTITION_BYTES + group.note_bytes
+        })
 }
 
 /// The memory budget for groups and queues across all shards of a node.

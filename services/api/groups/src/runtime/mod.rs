@@ -3,9 +3,9 @@
 //!
 //! The decision logic is in `meridian_coordination`.
 
+pub mod catch_up;
 pub mod coordinator;
-pub(crate) mod row_writer;
 pub mod last_stored;
 pub mod memory;
-pub mod catch_up;
+pub(crate) mod row_writer;
 pub(crate) mod waiters;

@@ -54,7 +54,13 @@ struct PendingRows {
 
 impl PendingRows {
     fn new(reservation: Option<MemoryReservation>) -> Self {
-        Self { last_ticket: WriteTicket(0), backlog: RowBacklog::new(TARGET_FRAME_BYTES), changed_keys: None, in_flight_bytes: 0, reservation }
+        Self {
+            last_ticket: WriteTicket(0),
+            backlog: RowBacklog::new(TARGET_FRAME_BYTES),
+            changed_keys: None,
+            in_flight_bytes: 0,
+            reservation,
+        }
     }
 
     fn add(&mut self, rows: Vec<StateRow>) -> WriteTicket {

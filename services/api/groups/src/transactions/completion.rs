@@ -72,28 +72,37 @@ impl GroupManager {
         };
         let mut writes: Vec<BoxFuture<'_, Result<(), CommitError>>> = Vec::new();
         for lane in &decided.lanes {
-            let write = move || self.write_marker(StreamId(lane.stream_id), Partition(lane.partition), marker);
+            let write =
+                move || self.write_marker(StreamId(lane.stream_id), Partition(lane.partition), marker);
             writes.push(retry_until_done(coordinator, &decided.id, write).boxed());
         }
         if let Some(tenant) = tenant.filter(|_| marker.is_committed) {
             for positions in &decided.positions {
                 writes.push(
-                    retry_until_done(coordinator, &decided.id, move || self.commit_group_positions(tenant, positions)).boxed(),
+                    retry_until_done(coordinator, &decided.id, move || {
+                        self.commit_group_positions(tenant, positions)
+                    })
+                    .boxed(),
                 );
             }
         }
-        let results: Vec<_> = futures::stream::iter(writes).buffer_unordered(MAX_CONCURRENT_WRITES).collect().await;
+        let results: Vec<_> =
+            futures::stream::iter(writes).buffer_unordered(MAX_CONCURRENT_WRITES).collect().await;
         results.into_iter().collect()
     }
 
-    async fn write_marker(&self, stream: StreamId, partition: Partition, marker: Marker) -> Result<(), ApiError> {
+    async fn write_marker(
+        &self,
+        stream: StreamId,
+        partition: Partition,
+        marker: Marker,
+    ) -> Result<(), ApiError> {
         let state = self.catalog().state();
         let Some(row) = state.stream(stream) else { return self.ok_if_deleted(stream) };
-        let ack_policy = AckPolicy { regions: row.settings.min_regions, deadline: Instant::now() + MARKER_TIMEOUT };
-        let queued = self
-            .gateway()
-            .enqueue(self.gateway().check_marker(row, partition, marker, ack_policy)?)
-            .await?;
+        let ack_policy =
+            AckPolicy { regions: row.settings.min_regions, deadline: Instant::now() + MARKER_TIMEOUT };
+        let queued =
+            self.gateway().enqueue(self.gateway().check_marker(row, partition, marker, ack_policy)?).await?;
         match self.gateway().finish_publish(queued).await {
             // The lane already has this epoch or a later one. Its open transaction must still be ended.
             Err(error)

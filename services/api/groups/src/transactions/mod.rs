@@ -17,12 +17,12 @@ use meridian_wire::{ApiError, v1};
 use parking_lot::Mutex;
 use v1::ask_group_request::Ask;
 use v1::ask_group_response::Answer;
-use v1::transaction_request::Ask as GroupCall;
+use v1::transaction_request::Ask as Operation;
 use v1::transaction_response::Refusal;
 
-use super::lookup::wait_applied;
-use super::group_service::unexpected_response;
 use super::errors::not_persisted;
+use super::group_service::unexpected_response;
+use super::lookup::wait_applied;
 use crate::manager::GroupManager;
 use crate::runtime::coordinator::Coordinator;
 use crate::runtime::row_writer::WriteTicket;
@@ -53,15 +53,18 @@ impl GroupManager {
         request: &v1::TransactionRequest,
     ) -> Result<v1::TransactionResponse, ApiError> {
         let (table, key) = (self.load_transactions(coordinator).await?, (tenant, request.id.clone()));
-        if matches!(request.ask, Some(Asked::Init(_))) {
+        if matches!(request.ask, Some(Operation::Init(_))) {
             table.lock().release_unless(&key, |owner| self.catalog().state().can_publish_in(owner, tenant));
         }
-        let apply =
-            || self.update_transactions(coordinator, table, |table, now| table.handle_request(tenant, request, now));
+        let apply = || {
+            self.update_transactions(coordinator, table, |table, now| {
+                table.handle_request(tenant, request, now)
+            })
+        };
         let mut completions = coordinator.transaction_ended.subscribe();
         let (mut response, mut ticket) = apply();
         let is_decided =
-            matches!(request.ask, Some(Asked::Commit(_))) && response.refusal() == Refusal::Unspecified;
+            matches!(request.ask, Some(Operation::Commit(_))) && response.refusal() == Refusal::Unspecified;
         if is_decided || response.refusal() == Refusal::Ending {
             let completed = completions.wait_for(|()| !table.lock().is_ending(&key));
             let _ = tokio::time::timeout(COMPLETION_TIMEOUT, completed).await;
@@ -73,7 +76,11 @@ impl GroupManager {
             Some(ticket) => coordinator.writer.until_committed(ticket).await.map_err(not_persisted)?,
             // The response reflects changes by other requests, and another node may have become the leader since.
             None => {
-                coordinator.writer.until_committed(coordinator.writer.last_ticket()).await.map_err(not_persisted)?;
+                coordinator
+                    .writer
+                    .until_committed(coordinator.writer.last_ticket())
+                    .await
+                    .map_err(not_persisted)?;
                 coordinator.confirm_leadership().await.map_err(not_persisted)?;
             }
         }

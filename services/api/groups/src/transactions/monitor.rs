@@ -11,11 +11,11 @@ use meridian_wire::{ApiError, v1};
 use tokio::time::{MissedTickBehavior, interval};
 use v1::transaction_request::{Ask, Lingering};
 
-use super::super::lookup::wait_applied;
 use super::super::errors::not_leader;
+use super::super::lookup::wait_applied;
 use crate::manager::GroupManager;
-use meridian_reads::state_rows::RowQuery;
 use meridian_reads::local_replicas::run_blocking;
+use meridian_reads::state_rows::RowQuery;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A transaction that has been open in a lane for this long is reported, and then again at this interval.
@@ -44,7 +44,9 @@ impl GroupManager {
                     continue;
                 };
                 // A shard without a majority must not delay the timeouts of the others.
-                if let Ok(Ok(())) = tokio::time::timeout(POLL_INTERVAL * 4, self.resume_transactions(&shard)).await {
+                if let Ok(Ok(())) =
+                    tokio::time::timeout(POLL_INTERVAL * 4, self.resume_transactions(&shard)).await
+                {
                     resumed.insert(shard.id, epoch);
                 }
             }
@@ -60,7 +62,8 @@ impl GroupManager {
     async fn resume_transactions(&self, leader: &ShardHandle) -> Result<(), ApiError> {
         wait_applied(leader).await?;
         let probe = RowQuery { prefix: KEY_PREFIX.to_vec(), after: None, limit: 1 };
-        if self.reads().read_local_rows(vec![leader.id], probe).await?.iter().all(|(_, rows)| rows.is_empty()) {
+        if self.reads().read_local_rows(vec![leader.id], probe).await?.iter().all(|(_, rows)| rows.is_empty())
+        {
             return Ok(());
         }
         let coordinator = self.coordinators().for_shard(leader).ok_or_else(not_leader)?;
@@ -83,9 +86,11 @@ impl GroupManager {
     async fn report_lingering(&self) -> Result<(), ApiError> {
         let (reader, home, now) = (self.host().reader(), self.host().local_origin(), self.clock().now());
         for (lane, open) in run_blocking(move || reader.open_transactions()).await? {
-            let is_leader = |shard| self.host().get(shard).is_some_and(|shard| shard.progress().leader_epoch.is_some());
+            let is_leader =
+                |shard| self.host().get(shard).is_some_and(|shard| shard.progress().leader_epoch.is_some());
             // Use the absolute difference, because a clock may have been ahead.
-            let is_recent = u128::from(now.0.abs_diff(open.started_at.time().0)) < LINGER_THRESHOLD.as_millis();
+            let is_recent =
+                u128::from(now.0.abs_diff(open.started_at.time().0)) < LINGER_THRESHOLD.as_millis();
             let tenant = self.catalog().state().stream(lane.stream).map(|row| row.tenant);
             let Some(tenant) = tenant.filter(|_| {
                 lane.origin == home && !is_recent && self.reads().shard_of(lane).is_some_and(is_leader)

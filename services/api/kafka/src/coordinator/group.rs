@@ -12,8 +12,10 @@ use kafka_protocol::ResponseError;
 use meridian_coordination::kafka::MEMBER_OVERHEAD_BYTES;
 use meridian_coordination::kafka::assignors::TopicPartition;
 use meridian_coordination::kafka::claims::{Claim, Claims, are_connected};
-use meridian_coordination::kafka::classic::{GroupResponse, GroupRequest, ClassicGroup, JoinRequest, MemberIds};
-use meridian_coordination::kafka::modern::{Heartbeat, Member, ConsumerGroup, HeartbeatResponse};
+use meridian_coordination::kafka::classic::{
+    ClassicGroup, GroupRequest, GroupResponse, JoinRequest, MemberIds,
+};
+use meridian_coordination::kafka::modern::{ConsumerGroup, Heartbeat, HeartbeatResponse, Member};
 use meridian_types::{Clock as _, StreamId, StreamName, SystemClock};
 use meridian_wire::{Reason, v1};
 use parking_lot::Mutex;
@@ -21,8 +23,8 @@ use tokio::sync::{Notify, oneshot};
 use tokio_util::sync::CancellationToken;
 use v1::stored_kafka_group::Protocol as StoredProtocol;
 
-use super::proxy_member::{MemberSession, ProxyStatus, ProxyMember};
-use super::{MAX_GROUPS_BYTES, GroupName};
+use super::proxy_member::{MemberSession, ProxyMember, ProxyStatus};
+use super::{GroupName, MAX_GROUPS_BYTES};
 use crate::backend::Caller;
 use crate::error_codes;
 
@@ -155,7 +157,10 @@ impl<C> State<C> {
     /// Returns the members, and any joining client, whose credentials may be used for backend calls.
     fn active_contexts(&self) -> impl Iterator<Item = &MemberContext<C>> {
         let pending_join = self.pending_join.iter().filter(|(at, _)| at.elapsed() < PENDING_JOIN_TTL);
-        self.contexts.values().chain(pending_join.map(|(_, context)| context)).filter(|context| context.caller.is_some())
+        self.contexts
+            .values()
+            .chain(pending_join.map(|(_, context)| context))
+            .filter(|context| context.caller.is_some())
     }
 
     fn expire_reservations(&mut self) {
@@ -225,12 +230,15 @@ impl<C: Caller> Group<C> {
     pub(super) fn restore(self: &Arc<Self>, stored: v1::StoredKafkaGroup) {
         let (mut state, now) = (self.state.lock(), Instant::now());
         state.members = match stored.protocol {
-            Some(StoredProtocol::Classic(classic)) => Members::Classic(ClassicGroup::from_stored(classic, now)),
+            Some(StoredProtocol::Classic(classic)) => {
+                Members::Classic(ClassicGroup::from_stored(classic, now))
+            }
             Some(StoredProtocol::Modern(modern)) => Members::Modern(ConsumerGroup::from_stored(modern, now)),
             None => return,
         };
         let clients = stored.clients.into_iter();
-        state.contexts = clients.map(|(id, client)| (id.into(), MemberContext::from_stored(client))).collect();
+        state.contexts =
+            clients.map(|(id, client)| (id.into(), MemberContext::from_stored(client))).collect();
         self.reconcile(&mut state);
         self.deadline_changed.notify_one();
     }
@@ -290,7 +298,11 @@ impl<C: Caller> Group<C> {
     ///
     /// # Errors
     /// The Kafka error to return to the client.
-    pub async fn handle_heartbeat(self: &Arc<Self>, context: MemberContext<C>, heartbeat: Heartbeat) -> Result<HeartbeatResponse, ResponseError> {
+    pub async fn handle_heartbeat(
+        self: &Arc<Self>,
+        context: MemberContext<C>,
+        heartbeat: Heartbeat,
+    ) -> Result<HeartbeatResponse, ResponseError> {
         let is_join = heartbeat.epoch == 0;
         if is_join {
             self.admit(&context, &heartbeat.member).await?;
@@ -310,7 +322,8 @@ impl<C: Caller> Group<C> {
         if stored != modern.members().get(&id).map(Member::to_stored) {
             self.shared.mark_changed();
         }
-        let is_same = |previous: &MemberContext<C>| previous.caller.is_some() && previous.claims == context.claims;
+        let is_same =
+            |previous: &MemberContext<C>| previous.caller.is_some() && previous.claims == context.claims;
         let is_same_subscription = state.contexts.get(&id).is_some_and(is_same);
         state.contexts.insert(id, context);
         if !is_same_subscription {
@@ -468,7 +481,8 @@ impl<C: Caller> Group<C> {
             state.pending_join = Some((Instant::now(), context.clone()));
             self.ensure_proxy(&mut state, stream, name)
         };
-        let is_decided = |status: &ProxyStatus| !matches!(status, ProxyStatus::Pending | ProxyStatus::Standby);
+        let is_decided =
+            |status: &ProxyStatus| !matches!(status, ProxyStatus::Pending | ProxyStatus::Standby);
         match proxy.wait_for(is_decided, ADMISSION_TIMEOUT).await.1 {
             ProxyStatus::Joined { epochs, partitions } if epochs.len() >= partitions as usize => Ok(()),
             ProxyStatus::Joined { .. } => {
@@ -478,11 +492,18 @@ impl<C: Caller> Group<C> {
                 Err(ResponseError::InconsistentGroupProtocol)
             }
             ProxyStatus::Rejected(reason) => Err(reason),
-            ProxyStatus::Released | ProxyStatus::Pending | ProxyStatus::Standby => Err(ResponseError::NotCoordinator),
+            ProxyStatus::Released | ProxyStatus::Pending | ProxyStatus::Standby => {
+                Err(ResponseError::NotCoordinator)
+            }
         }
     }
 
-    fn ensure_proxy(self: &Arc<Self>, state: &mut State<C>, stream: StreamId, name: &StreamName) -> Arc<ProxyMember> {
+    fn ensure_proxy(
+        self: &Arc<Self>,
+        state: &mut State<C>,
+        stream: StreamId,
+        name: &StreamName,
+    ) -> Arc<ProxyMember> {
         if let Some(existing) = state.proxies.get(&stream) {
             return existing.clone();
         }
@@ -550,7 +571,8 @@ impl<C: Caller> Group<C> {
     /// Removes the local members because the group is active in another region. One is kept as a pending join.
     fn stand_by(self: &Arc<Self>, proxy: &ProxyMember) {
         let mut state = self.state.lock();
-        let deciding_stream = state.contexts.values().filter_map(|context| context.streams.keys().next()).min();
+        let deciding_stream =
+            state.contexts.values().filter_map(|context| context.streams.keys().next()).min();
         if deciding_stream == Some(&proxy.stream) {
             let attached = state.contexts.values().find(|context| context.caller.is_some()).cloned();
             state.pending_join = attached.map(|context| (Instant::now(), context));

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
 use super::group::{Group, Shared};
-use super::{MAX_GROUPS_BYTES, GroupName};
+use super::{GroupName, MAX_GROUPS_BYTES};
 use crate::backend::Caller;
 use crate::error_codes;
 

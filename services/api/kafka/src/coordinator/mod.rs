@@ -21,7 +21,7 @@ use meridian_types::{StreamName, TenantName};
 use parking_lot::Mutex;
 
 use crate::backend::Caller;
-use crate::{group_ids, error_codes};
+use crate::{error_codes, group_ids};
 use group::{Group, Members};
 use membership::Membership;
 use patterns::PatternCache;
@@ -76,7 +76,8 @@ pub(crate) struct GroupRegistry<C: Caller> {
 impl<C: Caller> Default for GroupRegistry<C> {
     fn default() -> Self {
         let used_bytes = Arc::<AtomicUsize>::default();
-        let shares = Arc::new(ShareGroups::new(MemoryBudget::new(used_bytes.clone(), MAX_SHARE_GROUPS_BYTES)));
+        let shares =
+            Arc::new(ShareGroups::new(MemoryBudget::new(used_bytes.clone(), MAX_SHARE_GROUPS_BYTES)));
         Self { by_name: Mutex::default(), used_bytes, patterns: PatternCache::default(), shares }
     }
 }
@@ -142,7 +143,11 @@ impl<C: Caller> GroupRegistry<C> {
 }
 
 /// Calls [`Membership::maintain`] periodically, until the ID is dropped from memory.
-async fn maintain<C: Caller>(groups: Weak<GroupRegistry<C>>, name: GroupName, membership: Weak<Membership<C>>) {
+async fn maintain<C: Caller>(
+    groups: Weak<GroupRegistry<C>>,
+    name: GroupName,
+    membership: Weak<Membership<C>>,
+) {
     loop {
         tokio::time::sleep(MAINTENANCE_INTERVAL).await;
         match membership.upgrade() {

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use crate::backend::{Caller, StreamNames, ViewKey};
 use crate::topic::names;
-use crate::topic::pattern::{PatternError, Pattern};
+use crate::topic::pattern::{Pattern, PatternError};
 
 /// Limits the cost of a heartbeat, which checks every matched topic.
 const MAX_MATCHED_TOPICS: usize = 10_000;
@@ -72,8 +72,13 @@ impl PatternCache {
         }
         let (scan_caller, pattern) = (caller.clone(), key.1.clone());
         // The guard moves into the task, which keeps running if the client disconnects.
-        let scan =
-            move || (Pattern::new(&pattern).and_then(|pattern| matching_topics(&pattern, &scan_caller.stream_names())), guard);
+        let scan = move || {
+            (
+                Pattern::new(&pattern)
+                    .and_then(|pattern| matching_topics(&pattern, &scan_caller.stream_names())),
+                guard,
+            )
+        };
         let (names, _guard) = tokio::task::spawn_blocking(scan).await.map_err(|_| PatternError::TooLarge)?;
         let matched = PatternMatch { pattern: key.1.clone(), revision, topic_names: names? };
         // A caller whose key has just expired sees no topics. Do not cache that for other callers with the same name.
@@ -84,7 +89,9 @@ impl PatternCache {
     }
 
     fn lookup(&self, key: &CacheKey, revision: u64) -> Option<PatternMatch> {
-        let is_fresh = |entry: &&CacheEntry| entry.matched.revision == revision || entry.cached_at.elapsed() < MAX_STALENESS;
+        let is_fresh = |entry: &&CacheEntry| {
+            entry.matched.revision == revision || entry.cached_at.elapsed() < MAX_STALENESS
+        };
         self.entries.lock().get(key).filter(is_fresh).map(|entry| entry.matched.clone())
     }
 
@@ -127,13 +134,17 @@ mod tests {
     async fn caches_matches_until_topics_change() {
         let (bus, patterns) = (FakeBackend::default(), PatternCache::default());
         let caller = bus.caller();
-        let find = |previous: Option<&PatternMatch>| patterns.find(&caller, "(eu.)?o.*".into(), previous.cloned());
+        let find =
+            |previous: Option<&PatternMatch>| patterns.find(&caller, "(eu.)?o.*".into(), previous.cloned());
         bus.stream("orders", 1);
         bus.stream("clicks", 1);
         let first = find(None).await.unwrap();
         assert_eq!(names(&first), ["eu.orders", "orders"]);
         tokio::time::advance(MAX_STALENESS).await;
-        assert!(Arc::ptr_eq(&find(None).await.unwrap().topic_names, &first.topic_names), "nothing has changed");
+        assert!(
+            Arc::ptr_eq(&find(None).await.unwrap().topic_names, &first.topic_names),
+            "nothing has changed"
+        );
 
         bus.stream("offers", 1);
         let guard = patterns.scan_lock.lock().await;
@@ -151,7 +162,8 @@ mod tests {
     #[test]
     fn limits_number_of_matched_topics() {
         let streams = (0..100_000).map(|number| StreamName::new(format!("shop-{number}")).unwrap());
-        let visible = StreamNames { streams: streams.collect(), other_regions: vec![RegionName::new("eu").unwrap()] };
+        let visible =
+            StreamNames { streams: streams.collect(), other_regions: vec![RegionName::new("eu").unwrap()] };
         let found = |text| matching_topics(&Pattern::new(text).unwrap(), &visible).map(|found| found.len());
         assert_eq!(found(r".*-9999\d"), Ok(20));
         assert_eq!(found(".*"), Err(PatternError::TooMany(MAX_MATCHED_TOPICS)));

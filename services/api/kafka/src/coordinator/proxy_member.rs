@@ -49,7 +49,12 @@ pub(super) struct MemberSession {
 impl MemberSession {
     /// Creates a session with a random member id.
     pub fn new() -> Self {
-        Self { id: Uuid::new_v4().to_string(), generation: 0, held_partitions: Vec::new(), has_native_members: false }
+        Self {
+            id: Uuid::new_v4().to_string(),
+            generation: 0,
+            held_partitions: Vec::new(),
+            has_native_members: false,
+        }
     }
 }
 
@@ -85,7 +90,11 @@ impl ProxyMember {
     }
 
     /// Waits up to `timeout` for a status that satisfies `predicate`. Returns the member id and the latest status.
-    pub async fn wait_for(&self, predicate: impl Fn(&ProxyStatus) -> bool, timeout: Duration) -> (String, ProxyStatus) {
+    pub async fn wait_for(
+        &self,
+        predicate: impl Fn(&ProxyStatus) -> bool,
+        timeout: Duration,
+    ) -> (String, ProxyStatus) {
         let mut status = self.status.subscribe();
         let result = tokio::time::timeout(timeout, status.wait_for(|(_, status)| predicate(status))).await;
         match result {

@@ -29,7 +29,8 @@ impl AbortedList {
             None if is_aborted => {
                 if self.skipped_producers.insert(producer) {
                     let transaction = AbortedTransaction::default().with_producer_id(ProducerId(producer));
-                    self.transactions.push(transaction.with_first_offset(batch.base_offset().0.cast_signed()));
+                    self.transactions
+                        .push(transaction.with_first_offset(batch.base_offset().0.cast_signed()));
                 }
             }
             None => return !batch.is_transactional() || !self.skipped_producers.contains(&producer),

@@ -12,9 +12,9 @@ use meridian_types::{Lane, Offset, StreamId};
 use meridian_wire::ApiError;
 use meridian_wire::v1::stalled_transaction::State;
 
-use crate::backend::{ReadResult, ReadRequest};
-use crate::fetch::aborted::AbortedList;
+use crate::backend::{ReadRequest, ReadResult};
 use crate::error_codes;
+use crate::fetch::aborted::AbortedList;
 use crate::topic::names::Topic;
 
 /// Backend memory permits for the batches read, held until the response has been sent.
@@ -148,8 +148,9 @@ impl PartitionRead {
         for batch in batches {
             let view = BatchView::new(&batch).map_err(|_| ResponseError::KafkaStorageError)?;
             let next = next_offset(&view).ok_or(ResponseError::KafkaStorageError)?;
-            let admit =
-                |list: &mut AbortedList| list.admit(&view, aborted.binary_search(&view.base_offset()).is_ok());
+            let admit = |list: &mut AbortedList| {
+                list.admit(&view, aborted.binary_search(&view.base_offset()).is_ok())
+            };
             if !self.budget.fits(batch.len())
                 || !budget.fits(batch.len())
                 || !self.aborted.as_mut().is_none_or(admit)
@@ -209,7 +210,13 @@ fn fetch_error(error: &ApiError) -> ResponseError {
 impl FetchCollector {
     /// Creates a collector that reads up to `bytes` in total from `parts`.
     pub fn new(parts: Vec<Result<PartitionRead, ResponseError>>, bytes: usize) -> Self {
-        Self { parts, in_flight: Vec::new(), budget: ByteBudget::new(bytes), permits: Vec::new(), gaps: Vec::new() }
+        Self {
+            parts,
+            in_flight: Vec::new(),
+            budget: ByteBudget::new(bytes),
+            permits: Vec::new(),
+            gaps: Vec::new(),
+        }
     }
 
     /// Stops reads at the first open transaction, and lists aborted transactions in the response.
@@ -319,7 +326,7 @@ impl FetchCollector {
             let is_ahead = part.topic.is_local() && part.next > part.end && !part.is_checked;
             is_ahead.then(|| {
                 part.is_checked = true;
-                OffsetPastEnd {  index, topic: part.topic.clone(), lane: part.lane, from: part.next }
+                OffsetPastEnd { index, topic: part.topic.clone(), lane: part.lane, from: part.next }
             })
         });
         ahead.collect()
@@ -362,7 +369,12 @@ mod tests {
     fn new_collector(from: &[u64], partition_bytes: usize, total_bytes: usize) -> FetchCollector {
         let topic = Topic::local(FakeBackend::default().stream("orders", 4)).unwrap();
         let read = |(partition, from): (i32, &u64)| {
-            Ok(PartitionRead::new(topic.clone(), topic.lane(partition).unwrap(), Offset(*from), partition_bytes))
+            Ok(PartitionRead::new(
+                topic.clone(),
+                topic.lane(partition).unwrap(),
+                Offset(*from),
+                partition_bytes,
+            ))
         };
         FetchCollector::new((0..).zip(from).map(read).collect(), total_bytes)
     }
@@ -388,13 +400,17 @@ mod tests {
     /// Returns the partition and offset of each next read, and whether it requests batches.
     fn planned_reads(collector: &mut FetchCollector) -> Vec<(u32, u64, bool)> {
         let requests = collector.next_reads();
-        requests.iter().map(|requests| (requests.lane.partition.0, requests.from.0, requests.max_bytes > 0)).collect()
+        requests
+            .iter()
+            .map(|requests| (requests.lane.partition.0, requests.from.0, requests.max_bytes > 0))
+            .collect()
     }
 
     /// Returns the number of batches of each partition in the response.
     fn batch_counts(collector: FetchCollector) -> Vec<usize> {
         let (responses, permits) = collector.into_responses();
-        let batches = |response: &PartitionData| response.records.as_ref().unwrap().len() / stored_batch(0).len();
+        let batches =
+            |response: &PartitionData| response.records.as_ref().unwrap().len() / stored_batch(0).len();
         let batches: Vec<usize> = responses.iter().map(batches).collect();
         assert_eq!(permits.len(), batches.iter().filter(|batches| **batches > 0).count());
         batches
@@ -473,7 +489,8 @@ mod tests {
         let mut collector = new_collector(&[0], 1 << 20, 1 << 20);
         collector.read_committed();
         assert!(collector.next_reads()[0].read_committed);
-        collector.add_results(vec![read_result(0..2, 5).map(|result| ReadResult { stable: Offset(2), ..result })]);
+        collector
+            .add_results(vec![read_result(0..2, 5).map(|result| ReadResult { stable: Offset(2), ..result })]);
         assert!(!collector.has_more() && !collector.is_stuck());
         let (responses, _) = collector.into_responses();
         assert_eq!((responses[0].last_stable_offset, responses[0].high_watermark), (2, 5));
@@ -503,6 +520,9 @@ mod tests {
                 )
         };
         assert!(Reason::ALL.iter().all(|reason| is_recoverable(*reason)));
-        assert_eq!(fetch_error(&ApiError::new(Reason::DeadlineExceeded, "")), ResponseError::NotLeaderOrFollower);
+        assert_eq!(
+            fetch_error(&ApiError::new(Reason::DeadlineExceeded, "")),
+            ResponseError::NotLeaderOrFollower
+        );
     }
 }

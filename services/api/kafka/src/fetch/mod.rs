@@ -17,10 +17,10 @@ use meridian_types::Offset;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::backend::{Caller, Extent, Direction};
+use crate::backend::{Caller, Direction, Extent};
 use crate::fetch::collector::{FetchCollector, MemoryPermits, PartitionRead};
 use crate::fetch::request::{FetchOptions, session_request};
-use crate::fetch_sessions::{TopicRef, PartitionKey, FetchSessions, PartitionResponses, FetchParams};
+use crate::fetch_sessions::{FetchParams, FetchSessions, PartitionKey, PartitionResponses, TopicRef};
 use crate::gap_notices::GapNotices;
 use crate::session::Session;
 use crate::topic::names::{self, Topic};
@@ -38,7 +38,8 @@ pub(crate) async fn fetch<C: Caller>(
     request: FetchRequest,
 ) -> FetchResponse {
     let (response, permits) =
-        handle_fetch(session.caller(), session.fetch_sessions(), &session.gap_notices(), version, request).await;
+        handle_fetch(session.caller(), session.fetch_sessions(), &session.gap_notices(), version, request)
+            .await;
     permits.into_iter().for_each(|permits| session.attach_guard(permits));
     response
 }
@@ -59,14 +60,17 @@ async fn handle_fetch<C: Caller>(
     };
     // A response above the egress limit would be followed by a long throttle.
     let allowed = caller.egress_limit().and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
-    let mut collector = FetchCollector::new(resolve_partitions(caller, &pending.fetches), options.max_bytes.min(allowed));
+    let mut collector =
+        FetchCollector::new(resolve_partitions(caller, &pending.fetches), options.max_bytes.min(allowed));
     if options.read_committed {
         collector.read_committed();
     }
     collect_batches(caller, &mut collector, options.min_bytes, deadline).await;
     collector.gaps().iter().for_each(|(lane, resume)| notices.record_gap(*lane, *resume));
     if version >= TRANSACTION_NOTICES_FROM_VERSION {
-        collector.report_transactions(|lane, from, transactions| notices.record_transactions(lane, from, transactions));
+        collector.report_transactions(|lane, from, transactions| {
+            notices.record_transactions(lane, from, transactions)
+        });
     }
     let bytes_read = collector.bytes_by_stream();
     let (responses, permits) = collector.into_responses();
@@ -87,11 +91,18 @@ fn new_session_id() -> i32 {
 }
 
 /// Resolves the requested partitions to lanes.
-fn resolve_partitions<C: Caller>(caller: &C, partitions: &[(PartitionKey, FetchParams)]) -> Vec<Result<PartitionRead, ResponseError>> {
+fn resolve_partitions<C: Caller>(
+    caller: &C,
+    partitions: &[(PartitionKey, FetchParams)],
+) -> Vec<Result<PartitionRead, ResponseError>> {
     let mut topics = BTreeMap::new();
     let resolve = |(key, params): &(PartitionKey, FetchParams)| {
-        let topic = topics.entry(key.topic.clone()).or_insert_with_key(|topic_ref| resolve_topic(caller, topic_ref));
-        topic.as_ref().map_err(|error| *error).and_then(|topic| resolve_partition(topic, key.partition, params))
+        let topic =
+            topics.entry(key.topic.clone()).or_insert_with_key(|topic_ref| resolve_topic(caller, topic_ref));
+        topic
+            .as_ref()
+            .map_err(|error| *error)
+            .and_then(|topic| resolve_partition(topic, key.partition, params))
     };
     partitions.iter().map(resolve).collect()
 }
@@ -99,14 +110,17 @@ fn resolve_partitions<C: Caller>(caller: &C, partitions: &[(PartitionKey, FetchP
 /// Looks a topic up on this node only. The client got it from its metadata, so other nodes are not queried.
 fn resolve_topic<C: Caller>(caller: &C, topic_ref: &TopicRef) -> Result<Topic, ResponseError> {
     match topic_ref {
-        TopicRef::Name(name) => {
-            names::resolve(name, |stream| caller.cached_stream(stream)).ok_or(ResponseError::UnknownTopicOrPartition)
-        }
+        TopicRef::Name(name) => names::resolve(name, |stream| caller.cached_stream(stream))
+            .ok_or(ResponseError::UnknownTopicOrPartition),
         TopicRef::Id(id) => find::by_id(caller, *id).ok_or(ResponseError::UnknownTopicId),
     }
 }
 
-fn resolve_partition(topic: &Topic, partition: i32, params: &FetchParams) -> Result<PartitionRead, ResponseError> {
+fn resolve_partition(
+    topic: &Topic,
+    partition: i32,
+    params: &FetchParams,
+) -> Result<PartitionRead, ResponseError> {
     let lane = topic.lane(partition).ok_or(ResponseError::UnknownTopicOrPartition)?;
     if params.leader_epoch > topic.epoch() {
         return Err(ResponseError::UnknownLeaderEpoch);
@@ -123,7 +137,12 @@ fn resolve_partition(topic: &Topic, partition: i32, params: &FetchParams) -> Res
 }
 
 /// Reads until `min_bytes` are collected or the deadline passes.
-async fn collect_batches<C: Caller>(caller: &C, collector: &mut FetchCollector, min_bytes: usize, deadline: Instant) {
+async fn collect_batches<C: Caller>(
+    caller: &C,
+    collector: &mut FetchCollector,
+    min_bytes: usize,
+    deadline: Instant,
+) {
     loop {
         let reading = internal::read(caller, collector.next_reads());
         let results = if collector.is_empty() {

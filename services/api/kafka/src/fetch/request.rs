@@ -6,7 +6,7 @@ use std::time::Duration;
 use kafka_protocol::messages::{FetchRequest, TopicName};
 use uuid::Uuid;
 
-use crate::fetch_sessions::{SessionRequest, TopicRef, PartitionKey, FetchParams};
+use crate::fetch_sessions::{FetchParams, PartitionKey, SessionRequest, TopicRef};
 
 /// Limits memory use, because a response is buffered until it has been sent.
 const MAX_RESPONSE_BYTES: usize = 16 * 1024 * 1024;

@@ -7,7 +7,7 @@ use meridian_batch::{Limits, decode};
 use meridian_types::{Lane, Partition};
 
 use super::*;
-use crate::fake::{REMOTE_ORIGIN, FakeBackend, FakeCaller, LOCAL_ORIGIN, batch};
+use crate::fake::{FakeBackend, FakeCaller, LOCAL_ORIGIN, REMOTE_ORIGIN, batch};
 
 /// A client of the stream `orders`, which has three partitions.
 struct Client {
@@ -80,7 +80,10 @@ async fn returns_whole_batch_for_offset_inside_it() {
     client.append(1, &["a", "b", "c"]);
     let fetched = client.decode_partition(request("orders", &[(0, 0), (1, 2)])).await;
     let idle = FetchedPartition { partition: 0, error: None, end: 0, offsets: vec![] };
-    assert_eq!(fetched, [idle, FetchedPartition { partition: 1, error: None, end: 3, offsets: vec![0, 1, 2] }]);
+    assert_eq!(
+        fetched,
+        [idle, FetchedPartition { partition: 1, error: None, end: 3, offsets: vec![0, 1, 2] }]
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -113,7 +116,10 @@ async fn rejects_out_of_range_offset_unless_mirror_may_lag() {
     client.backend.append(Lane { origin: REMOTE_ORIGIN, ..client.lane }, batch(&["c"])).unwrap();
     client.backend.trim(client.lane, Offset(1));
     let errors = client.decode_partition(request("orders", &[(0, 0), (0, 3), (0, -1)])).await;
-    assert!(errors.iter().all(|fetched| fetched.error == Some(ResponseError::OffsetOutOfRange)), "{errors:?}");
+    assert!(
+        errors.iter().all(|fetched| fetched.error == Some(ResponseError::OffsetOutOfRange)),
+        "{errors:?}"
+    );
 
     // The client may have read further in `eu` than this mirror has replicated.
     let started = Instant::now();
@@ -202,13 +208,16 @@ async fn session_serves_partitions_round_robin() {
     let first = request("orders", &[(0, 0), (1, 0), (2, 0)]).with_max_bytes(1).with_session_epoch(0);
     let response = client.fetch(first).await;
     let session = response.session_id;
-    let fetched: Vec<FetchedPartition> = response.responses.into_iter().flat_map(|topic| topic.partitions).map(decode_partition).collect();
+    let fetched: Vec<FetchedPartition> =
+        response.responses.into_iter().flat_map(|topic| topic.partitions).map(decode_partition).collect();
     assert!(session > 0 && fetched.len() == 3 && fetched[0].offsets == [0], "{fetched:?}");
     let mut served_order = Vec::new();
     for (epoch, changed) in [(1, (0, 1)), (2, (1, 1)), (3, (2, 1))] {
         let next = request("orders", &[changed]).with_max_bytes(1);
         let fetched = client.decode_partition(next.with_session_id(session).with_session_epoch(epoch)).await;
-        served_order.extend(fetched.iter().filter(|fetched| !fetched.offsets.is_empty()).map(|fetched| fetched.partition));
+        served_order.extend(
+            fetched.iter().filter(|fetched| !fetched.offsets.is_empty()).map(|fetched| fetched.partition),
+        );
     }
     assert_eq!(served_order, [1, 2, 0]);
     let stale = request("orders", &[]).with_session_id(session).with_session_epoch(3);

@@ -18,11 +18,11 @@ use meridian_types::{Cursor, Lane, Offset, StreamId, StreamName};
 use meridian_wire::{ApiError, Reason, v1};
 
 use super::native_groups::{run_concurrently, stream_ref};
-use super::owned_str;
 use super::notes::{self, CommittedOffset};
+use super::owned_str;
 use crate::coordinator::GroupName;
 use crate::coordinator::group::Group;
-use crate::coordinator::proxy_member::{ProxyStatus, ProxyMember};
+use crate::coordinator::proxy_member::{ProxyMember, ProxyStatus};
 use crate::session::Session;
 use crate::topic::find;
 use crate::topic::names::Topic;
@@ -94,7 +94,11 @@ impl<'a> ResolvedCommit<'a> {
         for ((topic, resolved_topic), lanes) in request.topics.iter().zip(resolved_topic).zip(lanes) {
             // The internal topic has no events. Pattern subscribers commit it along with other topics, so ignore it
             // instead of failing.
-            let Some(resolved_topic) = resolved_topic.as_ref().ok().filter(|resolved_topic| !resolved_topic.is_internal()) else { continue };
+            let Some(resolved_topic) =
+                resolved_topic.as_ref().ok().filter(|resolved_topic| !resolved_topic.is_internal())
+            else {
+                continue;
+            };
             let stream = resolved_topic.stream();
             let offsets = by_stream.entry(stream.id).or_insert_with(|| StreamOffsets {
                 stream: stream.id,
@@ -104,7 +108,10 @@ impl<'a> ResolvedCommit<'a> {
             for (partition, lane) in topic.partitions.iter().zip(lanes) {
                 let Ok(lane) = lane else { continue };
                 offsets.lanes.insert(*lane, notes::encode(committed(partition)));
-                partitions.push(TopicPartition { topic: resolved_topic.id(), partition: partition.partition_index });
+                partitions.push(TopicPartition {
+                    topic: resolved_topic.id(),
+                    partition: partition.partition_index,
+                });
             }
         }
         // Without a member, the stored seat of a group that is not loaded rejects the commit.
@@ -112,7 +119,8 @@ impl<'a> ResolvedCommit<'a> {
             session.groups().load(session.caller(), &name).await?;
         }
         // A tool that is not a member commits through the group that reads these streams.
-        let reads_stream = |group: &Arc<Group<C>>| by_stream.keys().any(|stream| group.proxy(*stream).is_some());
+        let reads_stream =
+            |group: &Arc<Group<C>>| by_stream.keys().any(|stream| group.proxy(*stream).is_some());
         let group = session.groups().find(&name, session.caller(), &request.member_id);
         let group = group.or_else(|| session.groups().with_name(&name).into_iter().find(reads_stream));
         let generation = request.generation_id_or_member_epoch;
@@ -172,8 +180,10 @@ async fn commit_all<C: Caller>(
     resolved: &ResolvedCommit<'_>,
 ) -> Result<BTreeMap<Lane, ResponseError>, ResponseError> {
     let (name, group, streams) = resolved.validate(session, true).await?;
-    let result =
-        streams.iter().map(|positions| commit_stream(session.caller(), group.as_deref(), &name, positions)).collect();
+    let result = streams
+        .iter()
+        .map(|positions| commit_stream(session.caller(), group.as_deref(), &name, positions))
+        .collect();
     let mut errors = BTreeMap::new();
     for (positions, result) in streams.iter().zip(run_concurrently(result).await) {
         let lanes = positions.lanes.keys().copied();
@@ -206,7 +216,9 @@ pub(super) async fn commit_stream<C: Caller>(
     for _ in 0..MAX_ATTEMPTS {
         let proxy: Option<Arc<ProxyMember>> = group.and_then(|group| group.proxy(positions.stream));
         let proxy_state = match &proxy {
-            Some(proxy) => proxy.wait_for(|status| status.allows_commit(&partitions), PROXY_JOIN_TIMEOUT).await,
+            Some(proxy) => {
+                proxy.wait_for(|status| status.allows_commit(&partitions), PROXY_JOIN_TIMEOUT).await
+            }
             None => (String::new(), ProxyStatus::Released),
         };
         let (member, epochs) = match proxy_state {

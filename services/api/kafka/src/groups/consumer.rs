@@ -16,10 +16,12 @@ use kafka_protocol::messages::{
 };
 use meridian_coordination::kafka::assignors::{Assignor, TopicPartition};
 use meridian_coordination::kafka::classic::MemberIds;
-use meridian_coordination::kafka::modern::{STATIC_LEAVE_EPOCH, Heartbeat, PatternMatch, Member, HeartbeatResponse};
+use meridian_coordination::kafka::modern::{
+    Heartbeat, HeartbeatResponse, Member, PatternMatch, STATIC_LEAVE_EPOCH,
+};
 use uuid::Uuid;
 
-use super::{partitions_by_topic, owned_str, permissions, str_bytes};
+use super::{owned_str, partitions_by_topic, permissions, str_bytes};
 use crate::Caller;
 use crate::coordinator::GroupName;
 use crate::coordinator::group::Members;
@@ -67,11 +69,14 @@ pub(crate) async fn consumer_group_heartbeat<C: Caller>(
         Ok(result) => response
             .with_member_id(Some(str_bytes(member)))
             .with_member_epoch(result.epoch)
-            .with_heartbeat_interval_ms(i32::try_from(result.heartbeat_interval.as_millis()).unwrap_or(i32::MAX))
+            .with_heartbeat_interval_ms(
+                i32::try_from(result.heartbeat_interval.as_millis()).unwrap_or(i32::MAX),
+            )
             .with_assignment(result.assignment.map(|assignment| {
                 let partitions = partitions_by_topic(assignment.iter()).into_iter();
-                let partitions =
-                    partitions.map(|(id, partitions)| TopicPartitions::default().with_topic_id(id).with_partitions(partitions));
+                let partitions = partitions.map(|(id, partitions)| {
+                    TopicPartitions::default().with_topic_id(id).with_partitions(partitions)
+                });
                 Assignment::default().with_topic_partitions(partitions.collect())
             })),
         Err(HeartbeatError { error, message }) => {
@@ -87,7 +92,8 @@ async fn handle_heartbeat<C: Caller>(
 ) -> Result<HeartbeatResponse, HeartbeatError> {
     let name = GroupName::resolve(session.caller(), &request.group_id)?;
     let (epoch, is_join) = (request.member_epoch, request.member_epoch == 0);
-    let identity = MemberIds { member: member.clone(), instance: request.instance_id.as_deref().map(owned_str) };
+    let identity =
+        MemberIds { member: member.clone(), instance: request.instance_id.as_deref().map(owned_str) };
     if member.is_empty() {
         return Err(invalid_request(
             "the member id is empty: the client must generate a member id and reuse it until the client exits",
@@ -101,9 +107,12 @@ async fn handle_heartbeat<C: Caller>(
         return Ok(HeartbeatResponse { epoch, assignment: None, heartbeat_interval: Duration::ZERO });
     }
     if epoch < 0 {
-        return Err(invalid_request("invalid member epoch: expected the epoch from the last response, or 0 to join"));
+        return Err(invalid_request(
+            "invalid member epoch: expected the epoch from the last response, or 0 to join",
+        ));
     }
-    let has_subscription = request.subscribed_topic_names.is_some() || request.subscribed_topic_regex.is_some();
+    let has_subscription =
+        request.subscribed_topic_names.is_some() || request.subscribed_topic_regex.is_some();
     let is_full = request.rebalance_timeout_ms >= 0 && has_subscription;
     if is_join && !(is_full && request.topic_partitions.as_ref().is_some_and(Vec::is_empty)) {
         return Err(invalid_request(
@@ -116,7 +125,8 @@ async fn handle_heartbeat<C: Caller>(
         None => None,
     };
     let (topic_names, pattern_match) = resolve_subscription(session, &name, member, request).await?;
-    let all_topics = topic_names.iter().chain(pattern_match.iter().flat_map(|pattern_match| &*pattern_match.topic_names));
+    let all_topics =
+        topic_names.iter().chain(pattern_match.iter().flat_map(|pattern_match| &*pattern_match.topic_names));
     let all_topics: Vec<&str> = all_topics.map(|name| &**name).collect();
     let context = permissions::authorize_member(session, &name, member, &all_topics).await?;
     let caller = session.caller();
@@ -151,7 +161,8 @@ async fn handle_heartbeat<C: Caller>(
         owned: request.topic_partitions.as_ref().map(|owned| {
             let to_partitions = |owned: &OwnPartitions| {
                 let topic = owned.topic_id;
-                owned.partitions
+                owned
+                    .partitions
                     .iter()
                     .map(move |&partition| TopicPartition { topic, partition })
                     .collect::<Vec<_>>()
@@ -184,7 +195,8 @@ async fn resolve_subscription<C: Caller>(
         group.and_then(|group| group.with_members(subscription)).ok_or(ResponseError::UnknownMemberId)?
     };
     let requested = request.subscribed_topic_names.as_ref();
-    let topic_names = requested.map_or(topic_names, |names| names.iter().map(|name| owned_str(name)).collect());
+    let topic_names =
+        requested.map_or(topic_names, |names| names.iter().map(|name| owned_str(name)).collect());
     let requested = request.subscribed_topic_regex.as_deref().map(owned_str);
     let pattern = requested.or_else(|| previous.as_ref().map(|previous| previous.pattern.clone()));
     let Some(pattern) = pattern.filter(|pattern| !pattern.is_empty()) else { return Ok((topic_names, None)) };
@@ -213,7 +225,8 @@ async fn describe<C: Caller>(session: &Session<C>, id: &str) -> Result<Described
     let name = GroupName::resolve(caller, id)?;
     let describe_members = |members: &Members| {
         let Members::Modern(modern) = members else { return None };
-        let members = modern.members().iter().map(|(id, member)| describe_member(caller, id, member)).collect();
+        let members =
+            modern.members().iter().map(|(id, member)| describe_member(caller, id, member)).collect();
         let described = DescribedGroup::default()
             .with_group_state(str_bytes(modern.state()))
             .with_group_epoch(modern.epoch())
@@ -222,10 +235,12 @@ async fn describe<C: Caller>(session: &Session<C>, id: &str) -> Result<Described
         Some(described.with_members(members))
     };
     let visible = permissions::permitted_groups(session, permissions::VIEW, &name).await?;
-    let merged = visible.iter().filter_map(|group| group.with_members(describe_members)).reduce(|mut combined, other| {
-        combined.members.extend(other.members);
-        combined
-    });
+    let merged = visible.iter().filter_map(|group| group.with_members(describe_members)).reduce(
+        |mut combined, other| {
+            combined.members.extend(other.members);
+            combined
+        },
+    );
     // Clients fall back to DescribeGroups, which describes a classic group or rejects the request.
     merged.ok_or(ResponseError::GroupIdNotFound)
 }
@@ -248,7 +263,9 @@ fn describe_member<C: Caller>(caller: &C, id: &str, member: &Member) -> ShownMem
         .with_member_epoch(member.epoch)
         .with_client_id(str_bytes(&member.client))
         .with_client_host(str_bytes(&member.host))
-        .with_subscribed_topic_names(member.topic_names.iter().map(|name| TopicName(str_bytes(name))).collect())
+        .with_subscribed_topic_names(
+            member.topic_names.iter().map(|name| TopicName(str_bytes(name))).collect(),
+        )
         .with_subscribed_topic_regex(member.pattern_match.as_ref().map(|matched| str_bytes(&matched.pattern)))
         .with_assignment(partitions(partitions_by_topic(member.assignment())))
         .with_target_assignment(partitions(partitions_by_topic(member.target.iter())))

@@ -13,8 +13,8 @@ use kafka_protocol::messages::{
 use meridian_types::{Cursor, Lane, Offset};
 use meridian_wire::{ApiError, v1};
 
-use super::native_groups::{list_all, delete_group, get_any, get, list, positions, stream_name, stream_ref};
 use super::commit::{StreamOffsets, commit_stream};
+use super::native_groups::{delete_group, get, get_any, list, list_all, positions, stream_name, stream_ref};
 use super::share::has_members;
 use super::{error_code, permissions};
 use crate::coordinator::GroupName;
@@ -121,7 +121,9 @@ async fn delete_offsets<C: Caller>(
         group.wait_for_released_proxies().await;
     }
     let lanes = partitions.iter().filter_map(|partition| topic.lane(*partition)).collect();
-    delete_lane_offsets(caller, name, topic.stream(), &lanes).await.map_err(|error| error_codes::group_error(&error))
+    delete_lane_offsets(caller, name, topic.stream(), &lanes)
+        .await
+        .map_err(|error| error_codes::group_error(&error))
 }
 
 async fn delete_lane_offsets<C: Caller>(
@@ -150,7 +152,13 @@ async fn delete_lane_offsets<C: Caller>(
     };
     caller.call(reset).await?;
     if !lanes.is_empty() {
-        commit_stream(caller, None, name, &StreamOffsets { stream: stream.id, name: stream.name.clone(), lanes }).await?;
+        commit_stream(
+            caller,
+            None,
+            name,
+            &StreamOffsets { stream: stream.id, name: stream.name.clone(), lanes },
+        )
+        .await?;
     }
     Ok(())
 }

@@ -16,7 +16,7 @@ use kafka_protocol::protocol::StrBytes;
 use meridian_types::{Lane, Partition, StreamId};
 use meridian_wire::{ApiError, Reason, v1};
 
-use super::native_groups::{run_concurrently, committed, get, list, positions, stream_name};
+use super::native_groups::{committed, get, list, positions, run_concurrently, stream_name};
 use super::notes::{self, CommittedOffset, NO_EPOCH};
 use super::str_bytes;
 use crate::coordinator::GroupName;
@@ -64,7 +64,7 @@ impl PartitionOffset {
         // A client that gets an epoch asks where that epoch ends. A group that has moved here may be ahead of this
         // region's mirror; its members must wait for the rest, but would assume that the log was truncated.
         let epoch = if topic.is_local() { epoch } else { NO_EPOCH };
-        Self { partition,  offset, epoch, metadata: str_bytes(metadata), error: 0 }
+        Self { partition, offset, epoch, metadata: str_bytes(metadata), error: 0 }
     }
 }
 
@@ -84,8 +84,10 @@ pub(crate) async fn offset_fetch<C: Caller>(
         return response.with_groups(run_concurrently(groups).await);
     }
     let requested = request.topics.map(|topics| {
-        let requested =
-            |topic: OffsetFetchRequestTopic| RequestedTopic { name: topic.name, partitions: topic.partition_indexes };
+        let requested = |topic: OffsetFetchRequestTopic| RequestedTopic {
+            name: topic.name,
+            partitions: topic.partition_indexes,
+        };
         topics.into_iter().map(requested).collect::<Vec<RequestedTopic>>()
     });
     match fetch(session, &request.group_id, None, requested.clone(), request.require_stable).await {
@@ -174,14 +176,18 @@ async fn fetch<C: Caller>(
         false => Vec::new(),
     };
     let Some(requested) = requested else {
-        return fetch_all(caller, &name, &unstable_lanes).await.map_err(|error| error_codes::group_error(&error));
+        return fetch_all(caller, &name, &unstable_lanes)
+            .await
+            .map_err(|error| error_codes::group_error(&error));
     };
     let topics = requested.iter().map(|requested| find::by_name(caller, &requested.name)).collect();
     let topics: Vec<Result<Topic, ApiError>> = run_concurrently(topics).await;
     let stream_topics = topics.iter().flatten().filter(|topic| !topic.is_internal());
     let streams: BTreeMap<StreamId, &Arc<StreamView>> =
         stream_topics.map(|topic| (topic.stream().id, topic.stream())).collect();
-    let groups = run_concurrently(streams.values().map(|stream| resume_offsets(caller, stream, &name)).collect()).await;
+    let groups =
+        run_concurrently(streams.values().map(|stream| resume_offsets(caller, stream, &name)).collect())
+            .await;
     let mut by_stream: BTreeMap<StreamId, Result<BTreeMap<Lane, v1::CommittedLane>, ApiError>> =
         BTreeMap::from([(internal::ID, Ok(BTreeMap::new()))]);
     for (stream, group) in streams.into_keys().zip(groups) {
@@ -195,7 +201,9 @@ async fn fetch<C: Caller>(
     let offsets = requested.into_iter().zip(&topics).map(|(requested, topic)| {
         let entry = topic.as_ref().map(|topic| (topic, &by_stream[&topic.stream().id]));
         let position = |partition| match entry {
-            Ok((topic, Ok(_))) if topic.lane(partition).is_some_and(|lane| unstable_lanes.contains(&lane)) => {
+            Ok((topic, Ok(_)))
+                if topic.lane(partition).is_some_and(|lane| unstable_lanes.contains(&lane)) =>
+            {
                 PartitionOffset::unstable(partition)
             }
             Ok((topic, Ok(lanes))) => {
@@ -212,7 +220,10 @@ async fn fetch<C: Caller>(
             // An unknown topic has no committed offset. Do not return an error, because clients would stop.
             Err(_) => PartitionOffset::unset(partition, 0),
         };
-        TopicOffsets { name: requested.name, partitions: requested.partitions.into_iter().map(position).collect() }
+        TopicOffsets {
+            name: requested.name,
+            partitions: requested.partitions.into_iter().map(position).collect(),
+        }
     });
     Ok(offsets.collect())
 }
@@ -253,7 +264,11 @@ async fn resume_offsets<C: Caller>(
 }
 
 /// Returns all committed offsets of a group, except for deleted topics and those that the client may not see.
-async fn fetch_all<C: Caller>(caller: &C, name: &GroupName, unstable_lanes: &[Lane]) -> Result<Vec<TopicOffsets>, ApiError> {
+async fn fetch_all<C: Caller>(
+    caller: &C,
+    name: &GroupName,
+    unstable_lanes: &[Lane],
+) -> Result<Vec<TopicOffsets>, ApiError> {
     let streams = list(caller, name.name.as_str()).await?;
     let groups = streams.iter().map(|group| get(caller, stream_name(group), &name.name)).collect();
     let mut topics: BTreeMap<String, Vec<PartitionOffset>> = BTreeMap::new();
@@ -269,7 +284,8 @@ async fn fetch_all<C: Caller>(caller: &C, name: &GroupName, unstable_lanes: &[La
             topics.entry(topic.name()).or_default().push(position);
         }
     }
-    let offsets =
-        topics.into_iter().map(|(name, partitions)| TopicOffsets { name: TopicName(str_bytes(name)), partitions });
+    let offsets = topics
+        .into_iter()
+        .map(|(name, partitions)| TopicOffsets { name: TopicName(str_bytes(name)), partitions });
     Ok(offsets.collect())
 }

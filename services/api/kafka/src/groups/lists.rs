@@ -18,7 +18,7 @@ use kafka_protocol::protocol::{Encodable as _, StrBytes};
 use meridian_coordination::kafka::modern::ConsumerGroup;
 use meridian_wire::v1;
 
-use super::native_groups::{list_all, get, list, stream_name};
+use super::native_groups::{get, list, list_all, stream_name};
 use super::share::has_members;
 use super::{CONSUMER_PROTOCOL_TYPE, partitions_by_topic, permissions, str_bytes};
 use crate::coordinator::GroupName;
@@ -26,7 +26,7 @@ use crate::coordinator::group::Members;
 use crate::coordinator::proxy_member::PROXY_INSTANCE_ID;
 use crate::session::Session;
 use crate::topic::{find, names};
-use crate::{Caller, group_ids, error_codes};
+use crate::{Caller, error_codes, group_ids};
 
 /// Group type and protocol type of share groups.
 const SHARE_TYPE: &str = "share";
@@ -52,7 +52,8 @@ pub(crate) async fn list_groups<C: Caller>(
         filter.is_empty() || filter.iter().any(|filter| filter.eq_ignore_ascii_case(value))
     };
     let filter = rows.into_iter().filter(|(_, row)| {
-        matches_filter(&request.states_filter, row.state) && matches_filter(&request.types_filter, row.group_type)
+        matches_filter(&request.states_filter, row.state)
+            && matches_filter(&request.types_filter, row.group_type)
     });
     let listed = filter.map(|(name, row)| {
         ListedGroup::default()
@@ -64,7 +65,9 @@ pub(crate) async fn list_groups<C: Caller>(
     ListGroupsResponse::default().with_groups(listed.collect())
 }
 
-async fn collect_listings<C: Caller>(session: &Session<C>) -> Result<BTreeMap<String, GroupListing>, ResponseError> {
+async fn collect_listings<C: Caller>(
+    session: &Session<C>,
+) -> Result<BTreeMap<String, GroupListing>, ResponseError> {
     let caller = session.caller();
     let group_error = |error| error_codes::group_error(&error);
     let (local_node, tenant) = (caller.cluster_info().local_node, caller.tenant().map_err(group_error)?);
@@ -78,7 +81,11 @@ async fn collect_listings<C: Caller>(session: &Session<C>) -> Result<BTreeMap<St
         if caller.coordinator(&group.group) != Some(local_node) {
             continue;
         }
-        let empty_group = || GroupListing { protocol_type: CONSUMER_PROTOCOL_TYPE.to_owned(), state: "Empty", group_type: "classic" };
+        let empty_group = || GroupListing {
+            protocol_type: CONSUMER_PROTOCOL_TYPE.to_owned(),
+            state: "Empty",
+            group_type: "classic",
+        };
         let row = rows.entry(group.group).or_insert_with(empty_group);
         if group.members > 0 {
             row.state = "Stable";
@@ -91,9 +98,11 @@ async fn collect_listings<C: Caller>(session: &Session<C>) -> Result<BTreeMap<St
                 let (protocol_type, state) = (classic.protocols().0.to_string(), classic.state());
                 Some(GroupListing { protocol_type, state, group_type: "classic" })
             }
-            Members::Modern(modern) => {
-                Some(GroupListing { protocol_type: CONSUMER_PROTOCOL_TYPE.to_owned(), state: modern.state(), group_type: "consumer" })
-            }
+            Members::Modern(modern) => Some(GroupListing {
+                protocol_type: CONSUMER_PROTOCOL_TYPE.to_owned(),
+                state: modern.state(),
+                group_type: "consumer",
+            }),
         });
         let name = group.name.name.to_string();
         // Hide groups whose native group the client may not see.
@@ -110,7 +119,11 @@ async fn collect_listings<C: Caller>(session: &Session<C>) -> Result<BTreeMap<St
         let Ok(name) = GroupName::resolve(caller, &queue.group) else { continue };
         let state = if has_members(session, &name) { "Stable" } else { "Empty" };
         // Each name is listed once, and a consumer group takes precedence.
-        rows.entry(queue.group).or_insert(GroupListing { protocol_type: SHARE_TYPE.to_owned(), state, group_type: SHARE_TYPE });
+        rows.entry(queue.group).or_insert(GroupListing {
+            protocol_type: SHARE_TYPE.to_owned(),
+            state,
+            group_type: SHARE_TYPE,
+        });
     }
     Ok(rows)
 }
@@ -136,7 +149,8 @@ async fn describe<C: Caller>(session: &Session<C>, id: &str) -> Result<Described
     let caller = session.caller();
     let name = GroupName::resolve(caller, id)?;
     let visible = permissions::permitted_groups(session, permissions::VIEW, &name).await?;
-    let described = visible.iter().filter_map(|group| group.with_members(|members| describe_members(caller, members)));
+    let described =
+        visible.iter().filter_map(|group| group.with_members(|members| describe_members(caller, members)));
     let merged = described.reduce(|mut combined, other| {
         combined.members.extend(other.members);
         combined
@@ -161,7 +175,8 @@ async fn describe<C: Caller>(session: &Session<C>, id: &str) -> Result<Described
             .map(|stream| names::all(&[stream]).into_keys().collect())
             .unwrap_or_default();
         for member in group.members.iter().filter(|member| member.instance != PROXY_INSTANCE_ID) {
-            let (_, assigned) = members.entry(member.member.clone()).or_insert((member.host.clone(), Vec::new()));
+            let (_, assigned) =
+                members.entry(member.member.clone()).or_insert((member.host.clone(), Vec::new()));
             assigned.extend(topics.iter().map(|topic| native_assignment(&group, member, topic)));
         }
     }

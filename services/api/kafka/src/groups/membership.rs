@@ -13,7 +13,9 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::StrBytes;
 use meridian_coordination::kafka::claims::Claim;
-use meridian_coordination::kafka::classic::{GroupResponse, GroupRequest, JoinRequest, MemberProfile, Protocol, MemberIds};
+use meridian_coordination::kafka::classic::{
+    GroupRequest, GroupResponse, JoinRequest, MemberIds, MemberProfile, Protocol,
+};
 use uuid::Uuid;
 
 use super::{CONSUMER_PROTOCOL_TYPE, error_code, owned_str, permissions, str_bytes};
@@ -34,7 +36,12 @@ fn member_identity(member: &str, instance: Option<&StrBytes>) -> MemberIds {
 }
 
 /// Passes a request to the member's group, and returns the answer once the change is stored.
-async fn send_to_group<C: Caller>(session: &Session<C>, group: &str, member: &str, request: GroupRequest) -> GroupResponse {
+async fn send_to_group<C: Caller>(
+    session: &Session<C>,
+    group: &str,
+    member: &str,
+    request: GroupRequest,
+) -> GroupResponse {
     let caller = session.caller();
     let answer = async {
         let name = GroupName::resolve(caller, group)?;
@@ -156,11 +163,13 @@ pub(crate) async fn sync_group<C: Caller>(
     request: SyncGroupRequest,
 ) -> SyncGroupResponse {
     let assignments = request.assignments.iter();
-    let assignments = assignments.map(|assignment| (owned_str(&assignment.member_id), Bytes::copy_from_slice(&assignment.assignment)));
+    let assignments = assignments
+        .map(|assignment| (owned_str(&assignment.member_id), Bytes::copy_from_slice(&assignment.assignment)));
     let sync = GroupRequest::Sync {
         identity: member_identity(&request.member_id, request.group_instance_id.as_ref()),
         generation: request.generation_id,
-        protocols: [&request.protocol_type, &request.protocol_name].map(|value| value.as_deref().map(owned_str)),
+        protocols: [&request.protocol_type, &request.protocol_name]
+            .map(|value| value.as_deref().map(owned_str)),
         assignments: assignments.collect(),
     };
     let response = SyncGroupResponse::default();
@@ -181,8 +190,9 @@ pub(crate) async fn heartbeat<C: Caller>(
 ) -> HeartbeatResponse {
     let identity = member_identity(&request.member_id, request.group_instance_id.as_ref());
     let group_request = GroupRequest::Heartbeat { identity, generation: request.generation_id };
-    HeartbeatResponse::default()
-        .with_error_code(error_code(into_result(send_to_group(session, &request.group_id, &request.member_id, group_request).await)))
+    HeartbeatResponse::default().with_error_code(error_code(into_result(
+        send_to_group(session, &request.group_id, &request.member_id, group_request).await,
+    )))
 }
 
 /// Handles LeaveGroup. From version 3, admin tools can remove other members by instance id.
@@ -194,8 +204,9 @@ pub(crate) async fn leave_group<C: Caller>(
     let response = LeaveGroupResponse::default();
     if version < 3 {
         let leave = GroupRequest::Leave(member_identity(&request.member_id, None));
-        return response
-            .with_error_code(error_code(into_result(send_to_group(session, &request.group_id, &request.member_id, leave).await)));
+        return response.with_error_code(error_code(into_result(
+            send_to_group(session, &request.group_id, &request.member_id, leave).await,
+        )));
     }
     match leave(session, &request.group_id, &request.members).await {
         Ok(members) => response.with_members(members),

@@ -3,29 +3,29 @@
 //! `coordinator` tracks members and their subscriptions. The backend stores committed offsets, in the native group of
 //! the same name on each stream, and checks permissions.
 
-mod native_groups;
 mod commit;
 mod consumer;
+mod delete;
 mod fetch;
 mod find_coordinator;
 mod lists;
 mod membership;
+mod native_groups;
 mod notes;
-mod delete;
 mod permissions;
 mod share;
 mod transactional;
 
 pub(crate) use commit::offset_commit;
 pub(crate) use consumer::{consumer_group_describe, consumer_group_heartbeat};
+pub(crate) use delete::{delete_groups, offset_delete};
 pub(crate) use fetch::offset_fetch;
 pub(crate) use find_coordinator::find_coordinator;
 pub(crate) use lists::{describe_groups, list_groups};
 pub(crate) use membership::{heartbeat, join_group, leave_group, sync_group};
-pub(crate) use delete::{delete_groups, offset_delete};
 pub(crate) use share::{
-    alter_share_group_offsets, put_queue_settings, delete_share_group_offsets, describe_share_group_offsets,
-    preset_queue, list_queue_settings, share_acknowledge, share_fetch, share_group_describe,
+    alter_share_group_offsets, delete_share_group_offsets, describe_share_group_offsets, list_queue_settings,
+    preset_queue, put_queue_settings, share_acknowledge, share_fetch, share_group_describe,
     share_group_heartbeat, store_preset, stored_preset,
 };
 pub(crate) use transactional::txn_offset_commit;

@@ -27,7 +27,10 @@ pub(super) async fn list<C: Caller>(caller: &C, name: &str) -> Result<Vec<v1::Gr
 ///
 /// # Errors
 /// See [`list`].
-pub(super) async fn list_queues<C: Caller>(caller: &C, name: &str) -> Result<Vec<v1::GroupSummary>, ApiError> {
+pub(super) async fn list_queues<C: Caller>(
+    caller: &C,
+    name: &str,
+) -> Result<Vec<v1::GroupSummary>, ApiError> {
     Ok(list_all(caller, name).await?.1)
 }
 

@@ -34,7 +34,8 @@ pub(super) fn encode(CommittedOffset { offset, epoch, metadata }: CommittedOffse
         Err(_) => (Offset::ZERO, format!("{OFFSET_DELIMITER}{offset}{OFFSET_DELIMITER}{metadata}")),
     };
     // Also write the epoch if the metadata starts with its delimiter, so that decoding is unambiguous.
-    let with_epoch = (epoch >= 0 || note.starts_with(EPOCH_DELIMITER)).then(|| format!("{EPOCH_DELIMITER}{epoch}{EPOCH_DELIMITER}{note}"));
+    let with_epoch = (epoch >= 0 || note.starts_with(EPOCH_DELIMITER))
+        .then(|| format!("{EPOCH_DELIMITER}{epoch}{EPOCH_DELIMITER}{note}"));
     (next, with_epoch.filter(|note| note.len() <= MAX_NOTE_BYTES).unwrap_or(note))
 }
 
@@ -43,7 +44,8 @@ pub(super) fn encode(CommittedOffset { offset, epoch, metadata }: CommittedOffse
 pub(super) fn is_storable(committed: CommittedOffset<'_>) -> bool {
     let (next, note) = encode(committed);
     let decoded = decode(next.0, &note);
-    note.len() <= MAX_NOTE_BYTES && (decoded.offset, decoded.metadata) == (committed.offset, committed.metadata)
+    note.len() <= MAX_NOTE_BYTES
+        && (decoded.offset, decoded.metadata) == (committed.offset, committed.metadata)
 }
 
 /// The inverse of [`encode`].

@@ -9,7 +9,7 @@ use meridian_coordination::kafka::claims::Claim;
 use meridian_types::{StreamId, StreamName};
 use meridian_wire::{ApiError, v1};
 
-use super::native_groups::{run_concurrently, get, stream_ref};
+use super::native_groups::{get, run_concurrently, stream_ref};
 use super::owned_str;
 use crate::coordinator::GroupName;
 use crate::coordinator::group::{Group, MemberContext};
@@ -156,9 +156,13 @@ pub(super) async fn authorize_member<C: Caller>(
 ) -> Result<MemberContext<C>, ResponseError> {
     let caller = session.caller();
     // An existing member's streams were authorized earlier, and are not checked again.
-    let previous_streams = session.groups().find(group, caller, member).and_then(|group| group.member_streams(member));
-    let is_known = |stream: &StreamId| previous_streams.as_ref().is_some_and(|previous_streams| previous_streams.contains_key(stream));
-    let requested = topics.iter().filter_map(|topic| names::resolve(topic, |stream| caller.cached_stream(stream)));
+    let previous_streams =
+        session.groups().find(group, caller, member).and_then(|group| group.member_streams(member));
+    let is_known = |stream: &StreamId| {
+        previous_streams.as_ref().is_some_and(|previous_streams| previous_streams.contains_key(stream))
+    };
+    let requested =
+        topics.iter().filter_map(|topic| names::resolve(topic, |stream| caller.cached_stream(stream)));
     let requested = requested.filter(|topic| !topic.is_internal());
     let mut streams: BTreeMap<StreamId, StreamName> =
         requested.map(|topic| (topic.stream().id, topic.stream().name.clone())).collect();
@@ -167,7 +171,8 @@ pub(super) async fn authorize_member<C: Caller>(
         .filter(|(stream, _)| !is_known(stream))
         .map(|(stream, name)| (*stream, resource(group, name.as_str())))
         .collect();
-    let checks = unchecked.iter().map(|(_, resource)| is_allowed(caller, CONSUME, resource.clone())).collect();
+    let checks =
+        unchecked.iter().map(|(_, resource)| is_allowed(caller, CONSUME, resource.clone())).collect();
     let mut denied = Vec::new();
     for ((stream, _), result) in unchecked.iter().zip(run_concurrently(checks).await) {
         if !result.map_err(|error| error_codes::group_error(&error))? {
@@ -177,12 +182,22 @@ pub(super) async fn authorize_member<C: Caller>(
     if streams.is_empty() && previous_streams.is_none() {
         // Treat an invalid stream name as a missing topic. A group authorization error would stop the client.
         let valid_names = topics.iter().filter_map(|topic| StreamName::new(*topic).ok());
-        require_permission(caller, CONSUME, group, valid_names.map(|name| name.to_string()).collect()).await?;
+        require_permission(caller, CONSUME, group, valid_names.map(|name| name.to_string()).collect())
+            .await?;
     }
     for stream in denied {
         audit_denial(caller, CONSUME, group, stream.as_str()).await;
     }
-    let claims =
-        streams.keys().copied().map(Claim::Stream).chain([Claim::Principal(caller.view_key().principal)]).collect();
-    Ok(MemberContext { caller: Some(caller.clone()), host: owned_str(&session.address().to_string()), streams, claims })
+    let claims = streams
+        .keys()
+        .copied()
+        .map(Claim::Stream)
+        .chain([Claim::Principal(caller.view_key().principal)])
+        .collect();
+    Ok(MemberContext {
+        caller: Some(caller.clone()),
+        host: owned_str(&session.address().to_string()),
+        streams,
+        claims,
+    })
 }

@@ -28,7 +28,7 @@ use parking_lot::Mutex;
 
 use super::*;
 use crate::Caller as _;
-use crate::fake::{REMOTE_ORIGIN, FakeBackend, FakeCaller, LOCAL_ORIGIN, batch};
+use crate::fake::{FakeBackend, FakeCaller, LOCAL_ORIGIN, REMOTE_ORIGIN, batch};
 use crate::session::Session;
 use crate::topic::find::by_id;
 
@@ -113,8 +113,9 @@ impl Fixture {
         metadata.put_i16(0);
         let subscription = ConsumerProtocolSubscription::default().with_topics(vec![str_bytes("orders")]);
         subscription.encode(&mut metadata, 0).unwrap();
-        let range =
-            JoinGroupRequestProtocol::default().with_name(str_bytes("range")).with_metadata(metadata.freeze());
+        let range = JoinGroupRequestProtocol::default()
+            .with_name(str_bytes("range"))
+            .with_metadata(metadata.freeze());
         let request = JoinGroupRequest::default()
             .with_group_id(group_id(group))
             .with_member_id(str_bytes(member))
@@ -183,7 +184,12 @@ impl Fixture {
             for partition in topic.partitions {
                 assert_eq!(partition.error_code, 0);
                 let note = partition.metadata.unwrap().to_string();
-                offsets.push((topic.name.to_string(), partition.partition_index, partition.committed_offset, note));
+                offsets.push((
+                    topic.name.to_string(),
+                    partition.partition_index,
+                    partition.committed_offset,
+                    note,
+                ));
             }
         }
         offsets
@@ -204,7 +210,11 @@ async fn commits_fetches_and_deletes_group_offsets() {
     let stale = ResponseError::IllegalGeneration.code();
     assert_eq!(fixture.commit(&member, generation - 1, 9).await, [stale, unknown]);
     let unknown_member = ResponseError::UnknownMemberId.code();
-    assert_eq!(fixture.commit("", -1, 9).await, [unknown_member, unknown], "tools wait until there are no members");
+    assert_eq!(
+        fixture.commit("", -1, 9).await,
+        [unknown_member, unknown],
+        "tools wait until there are no members"
+    );
     let fetched =
         |topic: &str, partition, next, note: &str| (topic.to_owned(), partition, next, note.to_owned());
     assert_eq!(
@@ -217,7 +227,8 @@ async fn commits_fetches_and_deletes_group_offsets() {
         ]
     );
     assert_eq!(fixture.fetch(None).await, [fetched("orders", 0, 7, "here")]);
-    let delete = || DeleteGroupsRequest::default().with_groups_names(vec![group_id("billing"), group_id("none")]);
+    let delete =
+        || DeleteGroupsRequest::default().with_groups_names(vec![group_id("billing"), group_id("none")]);
     let deleted = delete_groups(&fixture.session, 2, delete()).await;
     let codes = |response: kafka_protocol::messages::DeleteGroupsResponse| {
         response.results.iter().map(|result| result.error_code).collect::<Vec<_>>()
@@ -225,14 +236,17 @@ async fn commits_fetches_and_deletes_group_offsets() {
     let (in_use, not_found) = (ResponseError::NonEmptyGroup.code(), ResponseError::GroupIdNotFound.code());
     assert_eq!(codes(deleted), [in_use, not_found]);
 
-    let leave = LeaveGroupRequest::default().with_group_id(group_id("billing")).with_member_id(str_bytes(&member));
+    let leave =
+        LeaveGroupRequest::default().with_group_id(group_id("billing")).with_member_id(str_bytes(&member));
     assert_eq!(leave_group(&fixture.session, 2, leave).await.error_code, 0);
     assert_eq!(fixture.commit("", -1, 3).await, [0, unknown], "a tool has it go back");
     assert_eq!(fixture.fetch(None).await, [fetched("orders", 0, 3, "here")]);
     let first = OffsetDeleteRequestPartition::default().with_partition_index(0);
-    let orders =
-        OffsetDeleteRequestTopic::default().with_name(TopicName(str_bytes("orders"))).with_partitions(vec![first]);
-    let delete_offsets = OffsetDeleteRequest::default().with_group_id(group_id("billing")).with_topics(vec![orders]);
+    let orders = OffsetDeleteRequestTopic::default()
+        .with_name(TopicName(str_bytes("orders")))
+        .with_partitions(vec![first]);
+    let delete_offsets =
+        OffsetDeleteRequest::default().with_group_id(group_id("billing")).with_topics(vec![orders]);
     let offsets_deleted = offset_delete(&fixture.session, 0, delete_offsets).await;
     assert_eq!((offsets_deleted.error_code, offsets_deleted.topics[0].partitions[0].error_code), (0, 0));
     assert!(fixture.fetch(None).await.is_empty(), "positions are forgotten, and not with the whole group");
@@ -253,9 +267,12 @@ async fn uncommitted_lane_resumes_at_group_start() {
     fixture.backend.trim(trimmed, Offset(2));
     let set_group = |scope: v1::GroupScope, cursor: Vec<u8>| {
         let group = v1::Group { scope: scope.into(), cursor: cursor.into(), ..v1::Group::default() };
-        fixture.backend.on(move |_: v1::GetGroupRequest| Ok(v1::GetGroupResponse { group: Some(group.clone()) }));
+        fixture
+            .backend
+            .on(move |_: v1::GetGroupRequest| Ok(v1::GetGroupResponse { group: Some(group.clone()) }));
     };
-    for (scope, expected) in [(v1::GroupScope::Region, [4, -1, -1, -1]), (v1::GroupScope::Global, [4, 0, 0, 2])]
+    for (scope, expected) in
+        [(v1::GroupScope::Region, [4, -1, -1, -1]), (v1::GroupScope::Global, [4, 0, 0, 2])]
     {
         set_group(scope, cursor.to_bytes());
         let fetched = fixture.fetch(Some(&["orders", "eu.orders"])).await;
@@ -266,7 +283,8 @@ async fn uncommitted_lane_resumes_at_group_start() {
     let orders = OffsetFetchRequestTopics::default().with_name(TopicName(str_bytes("orders")));
     let group =
         OffsetFetchRequestGroup::default().with_group_id(group_id("billing")).with_topics(Some(vec![orders]));
-    let response = offset_fetch(&fixture.session, 8, OffsetFetchRequest::default().with_groups(vec![group])).await;
+    let response =
+        offset_fetch(&fixture.session, 8, OffsetFetchRequest::default().with_groups(vec![group])).await;
     assert_eq!(response.groups[0].error_code, ResponseError::NotCoordinator.code(), "positions are unknown");
 }
 
@@ -276,7 +294,8 @@ async fn rejects_unauthorized_join() {
     let rejected = fixture.join("mails", "").await;
     assert_eq!(rejected.error_code, ResponseError::GroupAuthorizationFailed.code());
     assert_eq!(fixture.join("", "").await.error_code, ResponseError::InvalidGroupId.code());
-    let request = HeartbeatRequest::default().with_group_id(group_id("billing")).with_member_id(str_bytes("nobody"));
+    let request =
+        HeartbeatRequest::default().with_group_id(group_id("billing")).with_member_id(str_bytes("nobody"));
     let unknown = ResponseError::UnknownMemberId.code();
     assert_eq!(heartbeat(&fixture.session, 4, request).await.error_code, unknown);
     let describe = DescribeGroupsRequest::default().with_groups(vec![group_id("billing"), group_id("mails")]);
@@ -305,7 +324,10 @@ async fn consumer_protocol_member_receives_assignment() {
     let owned = TopicPartitions::default().with_topic_id(assigned[0].topic_id).with_partitions(vec![0, 1]);
     let ack = heartbeat_request.clone().with_topic_partitions(Some(vec![owned]));
     let response = consumer_group_heartbeat(&fixture.session, 1, ack).await;
-    assert_eq!((response.error_code, response.member_epoch, response.assignment), (0, joined.member_epoch, None));
+    assert_eq!(
+        (response.error_code, response.member_epoch, response.assignment),
+        (0, joined.member_epoch, None)
+    );
     assert_eq!(fixture.join("billing", "").await.error_code, ResponseError::InconsistentGroupProtocol.code());
     consumer_group_heartbeat(&fixture.session, 1, heartbeat_request.with_member_epoch(-1)).await;
     tokio::time::sleep(Duration::from_millis(200)).await;
@@ -316,14 +338,17 @@ async fn consumer_protocol_member_receives_assignment() {
 async fn pattern_assigns_only_readable_topics() {
     let fixture = Fixture::new();
     fixture.backend.stream("offers", 2);
-    let base_request =
-        ConsumerGroupHeartbeatRequest::default().with_group_id(group_id("billing")).with_member_id(str_bytes("m"));
-    let join_request = base_request.clone().with_rebalance_timeout_ms(1000).with_topic_partitions(Some(Vec::new()));
+    let base_request = ConsumerGroupHeartbeatRequest::default()
+        .with_group_id(group_id("billing"))
+        .with_member_id(str_bytes("m"));
+    let join_request =
+        base_request.clone().with_rebalance_timeout_ms(1000).with_topic_partitions(Some(Vec::new()));
     let send_heartbeat = async |request| {
         let response = consumer_group_heartbeat(&fixture.session, 1, request).await;
         assert_eq!(response.error_code, 0, "{response:?}");
         let assigned = response.assignment.iter().flat_map(|assigned| &assigned.topic_partitions);
-        let assigned = assigned.map(|assigned| by_id(fixture.session.caller(), assigned.topic_id).unwrap().name());
+        let assigned =
+            assigned.map(|assigned| by_id(fixture.session.caller(), assigned.topic_id).unwrap().name());
         (base_request.clone().with_member_epoch(response.member_epoch), assigned.collect::<Vec<_>>())
     };
     let bad = join_request.clone().with_subscribed_topic_regex(Some(str_bytes("o(")));
@@ -331,7 +356,8 @@ async fn pattern_assigns_only_readable_topics() {
     assert_eq!(rejected.error_code, ResponseError::InvalidRegularExpression.code());
     assert!(rejected.error_message.unwrap().contains("unclosed group"));
 
-    let (heartbeat_request, topics) = send_heartbeat(join_request.with_subscribed_topic_regex(Some(str_bytes("o.*")))).await;
+    let (heartbeat_request, topics) =
+        send_heartbeat(join_request.with_subscribed_topic_regex(Some(str_bytes("o.*")))).await;
     assert_eq!(topics, ["orders"]);
     let checks = || fixture.backend.calls().iter().filter(|path| path.ends_with("CheckAccess")).count();
     let checks_before = checks();
@@ -346,7 +372,10 @@ async fn pattern_assigns_only_readable_topics() {
     let (heartbeat_request, topics) = send_heartbeat(heartbeat_request).await;
     assert_eq!(topics, ["orders", "orders-2"]);
     let by_name = heartbeat_request.with_subscribed_topic_names(Some(vec![TopicName(str_bytes("orders-2"))]));
-    assert_eq!(send_heartbeat(by_name.with_subscribed_topic_regex(Some(str_bytes("")))).await.1, ["orders-2"]);
+    assert_eq!(
+        send_heartbeat(by_name.with_subscribed_topic_regex(Some(str_bytes("")))).await.1,
+        ["orders-2"]
+    );
 }
 
 #[tokio::test]
@@ -360,7 +389,8 @@ async fn pattern_matches_internal_topic_and_its_commit_is_ignored() {
         .with_subscribed_topic_regex(Some(str_bytes("orders|__.*")));
     let response = consumer_group_heartbeat(&fixture.session, 1, join_request).await;
     let topics = response.assignment.unwrap().topic_partitions;
-    let topics = topics.iter().map(|assigned| by_id(fixture.session.caller(), assigned.topic_id).unwrap().name());
+    let topics =
+        topics.iter().map(|assigned| by_id(fixture.session.caller(), assigned.topic_id).unwrap().name());
     assert_eq!(topics.collect::<Vec<_>>(), ["__consumer_offsets", "orders"]);
     let topic = OffsetCommitRequestTopic::default()
         .with_name(TopicName(str_bytes("__consumer_offsets")))
@@ -407,7 +437,9 @@ async fn returns_leader_epoch_only_for_local_topics() {
     let topics = ["eu.orders", "orders"].map(|name| {
         let partition =
             OffsetCommitRequestPartition::default().with_committed_offset(7).with_committed_leader_epoch(1);
-        OffsetCommitRequestTopic::default().with_name(TopicName(str_bytes(name))).with_partitions(vec![partition])
+        OffsetCommitRequestTopic::default()
+            .with_name(TopicName(str_bytes(name)))
+            .with_partitions(vec![partition])
     });
     let request = OffsetCommitRequest::default()
         .with_group_id(group_id("billing"))
@@ -432,14 +464,17 @@ async fn txn_commit_stores_leader_epoch() {
 
     let fixture = Fixture::new();
     fixture.backend.on_transaction(|txn_request: v1::TransactionRequest| {
-        let Some(v1::transaction_request::Ask::Add(add)) = txn_request.ask else { panic!("expected an Add request") };
+        let Some(v1::transaction_request::Ask::Add(add)) = txn_request.ask else {
+            panic!("expected an Add request")
+        };
         let position = &add.positions[0].lanes[0];
         assert_eq!(notes::decode(position.next, &position.note).epoch, 1);
         Ok(v1::TransactionResponse::default())
     });
     let partition = TxnOffsetCommitRequestPartition::default().with_committed_leader_epoch(1);
-    let topic =
-        TxnOffsetCommitRequestTopic::default().with_name(TopicName(str_bytes("orders"))).with_partitions(vec![partition]);
+    let topic = TxnOffsetCommitRequestTopic::default()
+        .with_name(TopicName(str_bytes("orders")))
+        .with_partitions(vec![partition]);
     let request = TxnOffsetCommitRequest::default()
         .with_group_id(group_id("billing"))
         .with_generation_id(-1)
@@ -457,7 +492,8 @@ async fn lists_escaped_group_under_its_kafka_id() {
         let groups = if is_match { vec![group] } else { Vec::new() };
         Ok(v1::ListGroupsResponse { groups, next_page_token: String::new() })
     });
-    let listed = list_groups(&fixture.session, 4, kafka_protocol::messages::ListGroupsRequest::default()).await;
+    let listed =
+        list_groups(&fixture.session, 4, kafka_protocol::messages::ListGroupsRequest::default()).await;
     assert_eq!(listed.groups[0].group_id, group_id("my group"));
     let describe = DescribeGroupsRequest::default().with_groups(vec![group_id("my group")]);
     let described = describe_groups(&fixture.session, 5, describe).await.groups.remove(0);

@@ -13,8 +13,8 @@ use kafka_protocol::messages::{OffsetCommitRequest, TxnOffsetCommitRequest, TxnO
 use meridian_wire::v1;
 use v1::transaction_request::{Add, Ask};
 
-use super::native_groups;
 use super::commit::{ResolvedCommit, StreamOffsets};
+use super::native_groups;
 use crate::coordinator::GroupName;
 use crate::coordinator::group::Group;
 use crate::coordinator::proxy_member::ProxyStatus;
@@ -29,7 +29,8 @@ pub(crate) async fn txn_offset_commit<C: Caller>(
     request: TxnOffsetCommitRequest,
 ) -> TxnOffsetCommitResponse {
     let (id, epoch) = (request.producer_id, request.producer_epoch);
-    let producer = Producer { transactional_id: &request.transactional_id, id, epoch, supports_fenced: false };
+    let producer =
+        Producer { transactional_id: &request.transactional_id, id, epoch, supports_fenced: false };
     let commit = OffsetCommitRequest::default()
         .with_group_id(request.group_id.clone())
         .with_generation_id_or_member_epoch(request.generation_id)
@@ -52,7 +53,10 @@ pub(crate) async fn txn_offset_commit<C: Caller>(
                 }
                 let positions =
                     streams.iter().map(|positions| to_txn_positions(name.name.as_str(), positions)).collect();
-                producer.send(session.caller(), Ask::Add(Add { lanes: Vec::new(), positions })).await.map(drop)
+                producer
+                    .send(session.caller(), Ask::Add(Add { lanes: Vec::new(), positions }))
+                    .await
+                    .map(drop)
             };
             add.await
         }
@@ -84,9 +88,11 @@ async fn check_group_is_local<C: Caller>(
         return Ok(());
     }
     let native_group = native_groups::get_any(caller, positions.name.as_str(), &name.name).await;
-    let Some(native_group) = native_group.map_err(|error| error_codes::group_error(&error))? else { return Ok(()) };
-    let is_remote =
-        !native_group.active_region.is_empty() && native_group.active_region != caller.cluster_info().region.as_str();
+    let Some(native_group) = native_group.map_err(|error| error_codes::group_error(&error))? else {
+        return Ok(());
+    };
+    let is_remote = !native_group.active_region.is_empty()
+        && native_group.active_region != caller.cluster_info().region.as_str();
     if is_remote || native_group.queue.is_some() { Err(ResponseError::UnknownMemberId) } else { Ok(()) }
 }
 

@@ -11,7 +11,7 @@ use tokio::sync::Semaphore;
 
 use super::Settings;
 use super::error::ErrorLog;
-use crate::backend::{Backend, Caller as _, Peer, Credentials};
+use crate::backend::{Backend, Caller as _, Credentials, Peer};
 use crate::coordinator::GroupRegistry;
 use crate::gap_notices::GapNotices;
 use crate::session::Session;
@@ -103,7 +103,8 @@ impl<B: Backend> ConnectionAuth<B> {
             existing.caller().check_credentials()?;
             return Ok(existing.for_request(client_id));
         }
-        let initial = self.new_session(self.listener.backend.authenticate(&self.peer, Credentials::Anonymous)?);
+        let initial =
+            self.new_session(self.listener.backend.authenticate(&self.peer, Credentials::Anonymous)?);
         let next = initial.for_request(client_id);
         *session = Some(initial);
         Ok(next)

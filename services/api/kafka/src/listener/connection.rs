@@ -13,11 +13,11 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::auth::{ConnectionAuth, Listener};
+use super::error::ConnectionError;
 use super::frames::FrameReader;
-use super::outbox::{Response, Outbox};
+use super::outbox::{Outbox, Response};
 use super::sasl::Handshake;
 use super::step::{Step, step};
-use super::error::ConnectionError;
 use crate::backend::{Backend, Caller, Peer};
 use crate::dispatch::{DispatchError, answer};
 
@@ -80,7 +80,8 @@ async fn serve_requests<B: Backend, R: AsyncRead + Unpin + Send>(
     let mut outbox = Outbox::default();
     let mut allows_pipelining = true;
     let outcome = loop {
-        let has_capacity = in_flight.len() + outbox.len() < MAX_IN_FLIGHT && (allows_pipelining || in_flight.is_empty());
+        let has_capacity =
+            in_flight.len() + outbox.len() < MAX_IN_FLIGHT && (allows_pipelining || in_flight.is_empty());
         tokio::select! {
             biased;
             Some(result) = in_flight.next(), if !in_flight.is_empty() => match result {

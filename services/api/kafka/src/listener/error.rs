@@ -42,10 +42,7 @@ pub(super) enum ConnectionError {
     MalformedRequest,
     /// The API key or version is not listed in `versions`.
     #[error("Kafka API {key} version {version} is not supported; the client skipped or ignored ApiVersions")]
-    UnsupportedApi {
-        key: i16,
-        version: i16,
-    },
+    UnsupportedApi { key: i16, version: i16 },
     /// The client is not authenticated, and the response has no field to report that.
     #[error("the client was rejected: {0}")]
     Unauthenticated(#[from] ApiError),
@@ -61,7 +58,9 @@ pub(super) struct ErrorLog(Mutex<Option<(String, Instant)>>);
 impl ErrorLog {
     pub fn record(&self, from: SocketAddr, error: &ConnectionError) {
         let reason = error.to_string();
-        if matches!(error, ConnectionError::Io(_) | ConnectionError::IdleTimeout(_)) || !self.should_warn(&reason) {
+        if matches!(error, ConnectionError::Io(_) | ConnectionError::IdleTimeout(_))
+            || !self.should_warn(&reason)
+        {
             tracing::debug!(%from, %reason, "a Kafka client connection ended");
         } else {
             tracing::warn!(%from, %reason, "closed a Kafka client connection");
@@ -70,7 +69,9 @@ impl ErrorLog {
 
     fn should_warn(&self, reason: &str) -> bool {
         let mut last_warning = self.0.lock();
-        let is_repeat = last_warning.as_ref().is_some_and(|(last, logged_at)| last == reason && logged_at.elapsed() < LOG_REPEAT_INTERVAL);
+        let is_repeat = last_warning
+            .as_ref()
+            .is_some_and(|(last, logged_at)| last == reason && logged_at.elapsed() < LOG_REPEAT_INTERVAL);
         if !is_repeat {
             *last_warning = Some((reason.to_owned(), Instant::now()));
         }

@@ -10,8 +10,8 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
 use super::auth::ConnectionAuth;
-use super::foreign_protocol::ForeignProtocol;
 use super::error::ConnectionError;
+use super::foreign_protocol::ForeignProtocol;
 use crate::backend::{Backend, Caller as _, Direction};
 
 /// Kafka's default request size limit.
@@ -76,8 +76,12 @@ impl<'a, B: Backend, R: AsyncRead + Unpin> FrameReader<'a, B, R> {
         if self.buffer.is_empty() {
             // Release the buffer, which may have grown for a large request.
             self.buffer = BytesMut::new();
-            let time_limit = if self.has_received { listener.settings.idle_timeout } else { FIRST_BYTE_TIMEOUT };
-            if !timeout(time_limit, self.fill(1)).await.map_err(|_| ConnectionError::IdleTimeout(time_limit))?? {
+            let time_limit =
+                if self.has_received { listener.settings.idle_timeout } else { FIRST_BYTE_TIMEOUT };
+            if !timeout(time_limit, self.fill(1))
+                .await
+                .map_err(|_| ConnectionError::IdleTimeout(time_limit))??
+            {
                 return Ok(None);
             }
             self.has_received = true;
@@ -94,7 +98,8 @@ impl<'a, B: Backend, R: AsyncRead + Unpin> FrameReader<'a, B, R> {
             flow = quota_flow(i16::from_be_bytes([self.buffer[PREFIX_BYTES], self.buffer[PREFIX_BYTES + 1]]));
         }
         if bytes > MAX_UNAUTHENTICATED_BYTES {
-            let type_limit = if flow == Some(Direction::Produce) { MAX_PRODUCE_BYTES } else { MAX_OTHER_REQUEST_BYTES };
+            let type_limit =
+                if flow == Some(Direction::Produce) { MAX_PRODUCE_BYTES } else { MAX_OTHER_REQUEST_BYTES };
             let limit = type_limit.min(listener.settings.max_request_bytes);
             if bytes > limit {
                 return Err(ConnectionError::TooLarge { bytes, limit });
@@ -107,11 +112,17 @@ impl<'a, B: Backend, R: AsyncRead + Unpin> FrameReader<'a, B, R> {
         {
             // A disconnect is not noticed while the client is muted, so apply the idle timeout.
             let idle = listener.settings.idle_timeout;
-            timeout(idle, caller.wait_for_quota(flow)).await.map_err(|_| ConnectionError::IdleTimeout(idle))?;
+            timeout(idle, caller.wait_for_quota(flow))
+                .await
+                .map_err(|_| ConnectionError::IdleTimeout(idle))?;
         }
         // `bytes` is within the limits checked above, and the semaphore is never closed.
         let permit = listener.request_budget.clone().acquire_many_owned(bytes as u32).await.ok();
-        self.fill_with_timeout(PREFIX_BYTES + bytes, READ_TIMEOUT + READ_TIMEOUT_PER_MIB * (bytes >> 20) as u32).await?;
+        self.fill_with_timeout(
+            PREFIX_BYTES + bytes,
+            READ_TIMEOUT + READ_TIMEOUT_PER_MIB * (bytes >> 20) as u32,
+        )
+        .await?;
         self.buffer.advance(PREFIX_BYTES);
         Ok(Some(Frame { bytes: self.buffer.split_to(bytes).freeze(), permit }))
     }

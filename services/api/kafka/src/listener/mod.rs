@@ -1,15 +1,15 @@
 //! Serves Kafka client connections over any transport, after TLS, and passes their requests to the handlers. Buffered
 //! requests never exceed the configured memory limit.
 
-mod connection;
 mod auth;
+mod connection;
+mod error;
+mod foreign_protocol;
 mod frames;
 mod outbox;
 mod sasl;
 mod scram;
 mod step;
-mod foreign_protocol;
-mod error;
 
 #[cfg(test)]
 mod tests;

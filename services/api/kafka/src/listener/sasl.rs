@@ -106,7 +106,9 @@ mod tests {
     fn extract_key(mechanism: &str, token: &str) -> Result<String, &'static str> {
         let mut handshake = Handshake::default();
         assert!(handshake.select_mechanism(mechanism, 1) && !handshake.awaits_bare_token());
-        let TokenOutcome::Key(key) = handshake.handle_token(token.as_bytes())? else { panic!("expected a key after one token") };
+        let TokenOutcome::Key(key) = handshake.handle_token(token.as_bytes())? else {
+            panic!("expected a key after one token")
+        };
         Ok(key)
     }
 

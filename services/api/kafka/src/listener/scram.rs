@@ -52,7 +52,8 @@ impl Challenge {
         }
         let principal = parse_principal(user)?;
         let nonce = format!("{client_nonce}{nonce}");
-        let server_first = format!("r={nonce},s={},i={SCRAM_ITERATIONS}", BASE64.encode(salt_of(&principal).0));
+        let server_first =
+            format!("r={nonce},s={},i={SCRAM_ITERATIONS}", BASE64.encode(salt_of(&principal).0));
         let header = format!("{binding},{authzid},");
         Ok(Self { hash, principal, header, client_first: client_first.to_owned(), nonce, server_first })
     }
@@ -74,7 +75,9 @@ impl Challenge {
         let (header, nonce) = (next("c=").ok_or(MALFORMED)?, next("r=").ok_or(MALFORMED)?);
         // Some clients always send the default header here, and librdkafka before 2.6.1 prepends its own nonce a
         // second time.
-        let header_matches = [self.header.as_str(), DEFAULT_GS2_HEADER].iter().any(|candidate| BASE64.encode(candidate) == header);
+        let header_matches = [self.header.as_str(), DEFAULT_GS2_HEADER]
+            .iter()
+            .any(|candidate| BASE64.encode(candidate) == header);
         if !header_matches || !nonce.ends_with(&self.nonce) {
             return Err("the final SCRAM message does not match the header and nonce of this connection");
         }
@@ -112,11 +115,17 @@ mod tests {
     fn matches_rfc_7677_example() {
         let salt = Salt(BASE64.decode("W22ZaJ0SNY7soEsUEjb6gQ==").unwrap().try_into().unwrap());
         let (client_nonce, server_nonce) = ("rOprNGfwEbeRWgbNEkqO", "%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0");
-        let challenge = Challenge::new(ScramHash::Sha256, &format!("n,,n=user,r={client_nonce}"), server_nonce, |_| salt);
+        let challenge =
+            Challenge::new(ScramHash::Sha256, &format!("n,,n=user,r={client_nonce}"), server_nonce, |_| salt);
         let challenge = challenge.unwrap();
-        assert_eq!(challenge.server_first(), format!("r={client_nonce}{server_nonce},s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096"));
-        let client_final = format!("c=biws,r={client_nonce}{server_nonce},p=dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ=");
-        let signature = Verifiers::new("pencil", salt).check(&challenge.parse_proof(&client_final).unwrap()).unwrap();
+        assert_eq!(
+            challenge.server_first(),
+            format!("r={client_nonce}{server_nonce},s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096")
+        );
+        let client_final =
+            format!("c=biws,r={client_nonce}{server_nonce},p=dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ=");
+        let signature =
+            Verifiers::new("pencil", salt).check(&challenge.parse_proof(&client_final).unwrap()).unwrap();
         assert_eq!(server_final(&signature), "v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=");
     }
 
@@ -145,11 +154,15 @@ mod tests {
         ] {
             assert!(start_exchange(message).unwrap_err().contains(expected), "{message:?}");
         }
-        let proof_error = |client_final| start_exchange("n,,n=billing,r=x").unwrap().parse_proof(client_final).err();
-        for client_final in ["c=biws,r=xours,p=AAAA", "c=biws,r=xxours,p=AAAA", "c=biws,r=xours,more=1,p=AAAA"] {
+        let proof_error =
+            |client_final| start_exchange("n,,n=billing,r=x").unwrap().parse_proof(client_final).err();
+        for client_final in
+            ["c=biws,r=xours,p=AAAA", "c=biws,r=xxours,p=AAAA", "c=biws,r=xours,more=1,p=AAAA"]
+        {
             assert_eq!(proof_error(client_final), None, "{client_final}");
         }
-        for client_final in ["", "c=biws,r=xours", "c=biws,r=xours,p=?", "c=biws,r=x,p=AAAA", "c=eSws,r=xours,p=AAAA"]
+        for client_final in
+            ["", "c=biws,r=xours", "c=biws,r=xours,p=?", "c=biws,r=x,p=AAAA", "c=eSws,r=xours,p=AAAA"]
         {
             assert!(proof_error(client_final).is_some(), "{client_final}");
         }

@@ -14,10 +14,10 @@ use meridian_wire::{ApiError, Reason};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::auth::ConnectionAuth;
-use super::frames::Frame;
-use super::sasl::{Handshake, TokenOutcome, MECHANISMS};
-use super::scram;
 use super::error::ConnectionError;
+use super::frames::Frame;
+use super::sasl::{Handshake, MECHANISMS, TokenOutcome};
+use super::scram;
 use crate::backend::{Backend, Caller};
 use crate::dispatch::Request;
 use crate::session::Session;
@@ -69,7 +69,8 @@ pub(super) fn step<B: Backend>(
         token_frame.put_slice(token.as_bytes());
         return Ok(Step::Respond(token_frame));
     }
-    let (key, version, correlation_id) = header_prefix(&bytes).map_err(|_| ConnectionError::MalformedRequest)?;
+    let (key, version, correlation_id) =
+        header_prefix(&bytes).map_err(|_| ConnectionError::MalformedRequest)?;
     let Some(key) = versions::find(key, version) else {
         if key != ApiKey::ApiVersions as i16 {
             return Err(ConnectionError::UnsupportedApi { key, version });
@@ -114,11 +115,17 @@ pub(super) fn step<B: Backend>(
 
 /// Processes a client's SASL token and returns the server's token, which may be empty. The client's last token
 /// completes authentication.
-fn authenticate<B: Backend>(token: &[u8], handshake: &mut Handshake, auth: &ConnectionAuth<B>) -> Result<String, ApiError> {
+fn authenticate<B: Backend>(
+    token: &[u8],
+    handshake: &mut Handshake,
+    auth: &ConnectionAuth<B>,
+) -> Result<String, ApiError> {
     match handshake.handle_token(token).map_err(|reason| ApiError::new(Reason::Unauthenticated, reason))? {
         TokenOutcome::Key(key) => auth.authenticate_key(key).map(|()| String::new()),
         TokenOutcome::Challenge(challenge) => Ok(challenge),
-        TokenOutcome::Proof(proof) => auth.authenticate_scram(&proof).map(|signature| scram::server_final(&signature)),
+        TokenOutcome::Proof(proof) => {
+            auth.authenticate_scram(&proof).map(|signature| scram::server_final(&signature))
+        }
     }
 }
 

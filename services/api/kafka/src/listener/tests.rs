@@ -163,7 +163,10 @@ async fn authenticates_with_scram() {
         assert_eq!(client.handshake(mechanism, 1).await.error_code, 0);
         let challenge = client.authenticate(SCRAM_FIRST.as_bytes()).await.auth_bytes;
         let final_message = client.authenticate(scram_final(hash, &challenge, "mk_1").as_bytes()).await;
-        assert!(final_message.error_code == 0 && final_message.auth_bytes.starts_with(b"v="), "{final_message:?}");
+        assert!(
+            final_message.error_code == 0 && final_message.auth_bytes.starts_with(b"v="),
+            "{final_message:?}"
+        );
         assert!(client.is_authenticated().await, "{mechanism}");
     }
     let mut legacy_client = Client::connect(&backend);
@@ -188,7 +191,8 @@ async fn rejects_bad_scram_proof_after_delay() {
     assert!(!incomplete.is_authenticated().await);
     for (password, is_replayed) in [("mk_2", false), ("mk_1", true)] {
         let (mut client, challenge) = start_scram().await;
-        let final_message = scram_final(ScramHash::Sha256, if is_replayed { &old_challenge } else { &challenge }, password);
+        let final_message =
+            scram_final(ScramHash::Sha256, if is_replayed { &old_challenge } else { &challenge }, password);
         let started = tokio::time::Instant::now();
         let rejection = client.authenticate(final_message.as_bytes()).await;
         assert!(rejection.error_code == 58 && rejection.auth_bytes.is_empty(), "{rejection:?}");

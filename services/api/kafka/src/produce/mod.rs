@@ -85,8 +85,16 @@ async fn handle<C: Caller>(caller: &C, request: ProduceRequest) -> Option<Produc
         let mut partitions = Vec::new();
         for partition_data in data.partition_data {
             partitions.push(partition_data.index);
-            let prepared =
-                topic.clone().and_then(|topic| prepare_batches(caller, &topic, partition_data.index, partition_data.records, publish_timeout, acks));
+            let prepared = topic.clone().and_then(|topic| {
+                prepare_batches(
+                    caller,
+                    &topic,
+                    partition_data.index,
+                    partition_data.records,
+                    publish_timeout,
+                    acks,
+                )
+            });
             writes.push(maybe_done(store(caller, prepared).boxed()));
         }
         topics.push((data.name, partitions));
@@ -114,10 +122,16 @@ fn writable_topic<C: Caller>(caller: &C, acks: i16, name: &str) -> Result<Topic,
     }
     let topic = names::resolve(name, |stream| caller.cached_stream(stream)).ok_or_else(|| {
         // Do not query the catalog: later requests would overtake this one. The client retries.
-        ProduceError::new(ResponseError::UnknownTopicOrPartition, format!("topic {name} is unknown to this node"))
+        ProduceError::new(
+            ResponseError::UnknownTopicOrPartition,
+            format!("topic {name} is unknown to this node"),
+        )
     })?;
     if topic.is_internal() {
-        return Err(ProduceError::new(ResponseError::InvalidTopicException, internal::READ_ONLY_MESSAGE.to_owned()));
+        return Err(ProduceError::new(
+            ResponseError::InvalidTopicException,
+            internal::READ_ONLY_MESSAGE.to_owned(),
+        ));
     }
     if !topic.is_local() {
         let (stream, region) = (&topic.stream().name, &topic.writer().region);
@@ -160,13 +174,20 @@ fn prepare_batches<C: Caller>(
 }
 
 /// Stores a partition's batches and returns the result of the first one.
-async fn store<C: Caller>(caller: &C, prepared: Result<PartitionBatches, ProduceError>) -> Result<PublishResult, ProduceError> {
+async fn store<C: Caller>(
+    caller: &C,
+    prepared: Result<PartitionBatches, ProduceError>,
+) -> Result<PublishResult, ProduceError> {
     let PartitionBatches { lane, batches } = prepared?;
     let results = try_join_all(batches.into_iter().map(|batch| publish(caller, lane, batch))).await?;
     Ok(results.into_iter().min_by_key(|published| published.base_offset).unwrap_or_default())
 }
 
-async fn publish<C: Caller>(caller: &C, lane: Lane, batch: PublishRequest) -> Result<PublishResult, ProduceError> {
+async fn publish<C: Caller>(
+    caller: &C,
+    lane: Lane,
+    batch: PublishRequest,
+) -> Result<PublishResult, ProduceError> {
     let (stream, bytes) = (batch.stream.clone(), batch.batch.clone());
     let error = match caller.publish(batch).await {
         Ok(published) => return Ok(published),
@@ -198,7 +219,9 @@ async fn log_start_offset<C: Caller>(caller: &C, stream: &Arc<StreamView>, lane:
     extents.iter().find(|extent| extent.lane == lane).map(|extent| extent.start)
 }
 
-fn partition_response((partition, result): (i32, Result<PublishResult, ProduceError>)) -> PartitionProduceResponse {
+fn partition_response(
+    (partition, result): (i32, Result<PublishResult, ProduceError>),
+) -> PartitionProduceResponse {
     let response = PartitionProduceResponse::default().with_index(partition);
     let record_error = |index| {
         BatchIndexAndErrorMessage::default().with_batch_index(index).with_batch_index_error_message(None)

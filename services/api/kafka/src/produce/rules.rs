@@ -19,7 +19,12 @@ const MAX_RECORD_ERRORS: usize = 1000;
 ///
 /// # Errors
 /// INVALID_RECORD or INVALID_TIMESTAMP, with the indexes of the invalid events; MESSAGE_TOO_LARGE.
-pub(super) fn apply(topic: &str, rules: TopicRules, batch: Bytes, now: Timestamp) -> Result<Bytes, ProduceError> {
+pub(super) fn apply(
+    topic: &str,
+    rules: TopicRules,
+    batch: Bytes,
+    now: Timestamp,
+) -> Result<Bytes, ProduceError> {
     let TopicRules { is_compacted, codec, max_past_ms, max_future_ms } = rules;
     let Ok(view) = BatchView::new(&batch) else { return Ok(batch) };
     let (codec, is_transactional) =

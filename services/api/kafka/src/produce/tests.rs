@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::*;
-use crate::backend::{Extent, ReadResult, StreamNames, ViewKey, ReadRequest, ClusterInfo};
+use crate::backend::{ClusterInfo, Extent, ReadRequest, ReadResult, StreamNames, ViewKey};
 use crate::fake::{FakeBackend, FakeCaller, LOCAL_ORIGIN, batch};
 
 /// Builds a Produce request for some partitions of a topic.
@@ -22,7 +22,10 @@ fn request(topic: &'static str, partitions: Vec<(i32, Bytes)>) -> ProduceRequest
 }
 
 /// Returns each partition's index, error and base offset.
-async fn produce_outcomes<C: Caller>(caller: &C, request: ProduceRequest) -> Vec<(i32, Option<ResponseError>, i64)> {
+async fn produce_outcomes<C: Caller>(
+    caller: &C,
+    request: ProduceRequest,
+) -> Vec<(i32, Option<ResponseError>, i64)> {
     let response = handle(caller, request).await.unwrap();
     let partitions = response.responses.into_iter().flat_map(|topic| topic.partition_responses);
     let outcome = |partition: PartitionProduceResponse| {
@@ -184,7 +187,12 @@ impl Caller for GatedCaller {
 fn gated_caller(reject_with: Option<Reason>) -> GatedCaller {
     let backend = FakeBackend::default();
     backend.stream("orders", 200);
-    GatedCaller { inner: backend.caller(), published_partitions: Arc::default(), gate: Arc::new(Semaphore::new(0)), reject_with }
+    GatedCaller {
+        inner: backend.caller(),
+        published_partitions: Arc::default(),
+        gate: Arc::new(Semaphore::new(0)),
+        reject_with,
+    }
 }
 
 #[tokio::test]
@@ -240,5 +248,8 @@ async fn assigns_new_or_transactional_producer_id() {
     });
     assert_eq!(init_producer(&backend, Some("t")).await, (0, 3, 9));
     backend.on(|_: v1::InitProducerRequest| Err(ApiError::new(Reason::NotReady, "starting")));
-    assert_eq!(init_producer(&backend, None).await, (ResponseError::CoordinatorLoadInProgress.code(), -1, -1));
+    assert_eq!(
+        init_producer(&backend, None).await,
+        (ResponseError::CoordinatorLoadInProgress.code(), -1, -1)
+    );
 }

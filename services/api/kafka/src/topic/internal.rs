@@ -10,7 +10,7 @@ use meridian_types::{
 };
 use meridian_wire::ApiError;
 
-use crate::{Caller, Extent, ReadResult, StreamView, TopicRules, ReadRequest, WriterRegion};
+use crate::{Caller, Extent, ReadRequest, ReadResult, StreamView, TopicRules, WriterRegion};
 
 /// Name of the internal topic. A real stream with this name takes precedence.
 pub(crate) const NAME: &str = "__consumer_offsets";
@@ -66,8 +66,12 @@ pub(crate) async fn extents<C: Caller>(
 }
 
 /// Like [`Caller::read`], but also handles the internal topic's lane.
-pub(crate) async fn read<C: Caller>(caller: &C, requests: Vec<ReadRequest>) -> Vec<Result<ReadResult, ApiError>> {
-    let internal_indexes: Vec<usize> = (0..requests.len()).filter(|index| requests[*index].lane == LANE).collect();
+pub(crate) async fn read<C: Caller>(
+    caller: &C,
+    requests: Vec<ReadRequest>,
+) -> Vec<Result<ReadResult, ApiError>> {
+    let internal_indexes: Vec<usize> =
+        (0..requests.len()).filter(|index| requests[*index].lane == LANE).collect();
     let mut results = caller.read(without_internal(requests)).await;
     for index in internal_indexes {
         let (start, end, stable) = (Offset::ZERO, Offset::ZERO, Offset::ZERO);
@@ -100,7 +104,8 @@ mod tests {
     #[tokio::test]
     async fn reads_as_empty_alongside_real_lanes() {
         let backend = FakeBackend::default();
-        let orders = Lane { stream: backend.stream("orders", 1).id, partition: Partition(0), origin: LOCAL_ORIGIN };
+        let orders =
+            Lane { stream: backend.stream("orders", 1).id, partition: Partition(0), origin: LOCAL_ORIGIN };
         backend.append(orders, batch(&["a", "b"])).unwrap();
         let request = |lane| ReadRequest { lane, from: Offset::ZERO, max_bytes: 1, read_committed: false };
         let results = read(&backend.caller(), [LANE, orders, LANE].map(request).to_vec()).await;

@@ -129,7 +129,8 @@ const CLOSED_ID_PREFIX: u128 = 0x6d65_7232;
 /// Decodes the stream and origin from a [`Topic::id`]. Returns `None` for an id that Meridian did not generate.
 pub(crate) fn parse_id(id: Uuid) -> Option<(StreamId, Origin)> {
     let id = id.as_u128();
-    matches!(id >> 96, ID_PREFIX | CLOSED_ID_PREFIX).then(|| (StreamId((id >> 32) as u64), Origin::from_u32(id as u32)))
+    matches!(id >> 96, ID_PREFIX | CLOSED_ID_PREFIX)
+        .then(|| (StreamId((id >> 32) as u64), Origin::from_u32(id as u32)))
 }
 
 /// Resolves a topic name, using `lookup` to find streams by name.
@@ -239,7 +240,10 @@ mod tests {
         let names: Vec<&str> = all_topics.keys().map(String::as_str).collect();
         assert_eq!(names, ["ap.east.eu.orders", "ap.east.orders", "eu.eu.orders", "eu.orders", "orders"]);
         for (name, topic) in &all_topics {
-            assert_eq!(resolve_name(&streams, name), Some((topic.stream().id.0, topic.writer().region.to_string())));
+            assert_eq!(
+                resolve_name(&streams, name),
+                Some((topic.stream().id.0, topic.writer().region.to_string()))
+            );
         }
     }
 

@@ -44,11 +44,14 @@ impl Pattern {
         let parsed = syntax::parse_with(&expand_quotes(text), &syntax);
         let parsed = parsed.map_err(|error| PatternError::Syntax(error.to_string()))?;
         let nfa = thompson::Config::new().utf8(false).which_captures(thompson::WhichCaptures::None);
-        let nfa =
-            thompson::Compiler::new().configure(nfa.nfa_size_limit(Some(MAX_AUTOMATON_BYTES))).build_from_hir(&parsed);
+        let nfa = thompson::Compiler::new()
+            .configure(nfa.nfa_size_limit(Some(MAX_AUTOMATON_BYTES)))
+            .build_from_hir(&parsed);
         // `MatchKind::All` finds the longest match, which is the whole name if that matches.
         let config = Config::new().match_kind(MatchKind::All).start_kind(StartKind::Anchored);
-        let config = config.dfa_size_limit(Some(MAX_AUTOMATON_BYTES)).determinize_size_limit(Some(MAX_AUTOMATON_BYTES));
+        let config = config
+            .dfa_size_limit(Some(MAX_AUTOMATON_BYTES))
+            .determinize_size_limit(Some(MAX_AUTOMATON_BYTES));
         let dfa = nfa.ok().and_then(|nfa| Builder::new().configure(config).build_from_nfa(&nfa).ok());
         dfa.map(Self).ok_or(PatternError::TooLarge)
     }

@@ -66,7 +66,9 @@ pub(crate) async fn describe_acls<C: Caller>(
     request: DescribeAclsRequest,
 ) -> DescribeAclsResponse {
     describe(session.caller(), &request).await.unwrap_or_else(|rejection| {
-        DescribeAclsResponse::default().with_error_code(rejection.code()).with_error_message(rejection.into_message())
+        DescribeAclsResponse::default()
+            .with_error_code(rejection.code())
+            .with_error_message(rejection.into_message())
     })
 }
 
@@ -118,12 +120,13 @@ async fn create_all<C: Caller>(caller: &C, creations: &[AclCreation]) -> CreateA
     } else {
         caller_tenant(caller).await
     };
-    let created = join_bounded(creations.iter().map(|acl| create(caller, acl, creations, &tenant)).collect()).await;
+    let created =
+        join_bounded(creations.iter().map(|acl| create(caller, acl, creations, &tenant)).collect()).await;
     let results = created.into_iter().map(|created| match created {
         Ok(()) => AclCreationResult::default().with_error_message(None),
-        Err(rejection) => {
-            AclCreationResult::default().with_error_code(rejection.code()).with_error_message(rejection.into_message())
-        }
+        Err(rejection) => AclCreationResult::default()
+            .with_error_code(rejection.code())
+            .with_error_message(rejection.into_message()),
     });
     CreateAclsResponse::default().with_results(results.collect())
 }
@@ -228,7 +231,8 @@ mod tests {
         // Return one grant per page.
         backend.on(move |request: v1::ListGrantsRequest| {
             let (stored, index) = (stored.lock(), request.page_token.parse::<usize>().unwrap_or_default());
-            let next_page_token = if index + 1 < stored.len() { (index + 1).to_string() } else { String::new() };
+            let next_page_token =
+                if index + 1 < stored.len() { (index + 1).to_string() } else { String::new() };
             Ok(v1::ListGrantsResponse {
                 grants: stored.iter().skip(index).take(1).cloned().collect(),
                 next_page_token,
@@ -271,7 +275,8 @@ mod tests {
             .with_host_filter(None);
         let described = describe(&caller, &match_all).await.unwrap();
         (1..=3).for_each(|version| described.encode(&mut BytesMut::new(), version).unwrap());
-        let described = described.resources.iter().map(|entry| (entry.resource_name.as_str(), entry.acls[0].operation));
+        let described =
+            described.resources.iter().map(|entry| (entry.resource_name.as_str(), entry.acls[0].operation));
         assert_eq!(described.collect::<Vec<_>>(), [("orders", 3), ("other", 4)]);
 
         let filter = DeleteAclsFilter::default()

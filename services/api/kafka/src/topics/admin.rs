@@ -28,13 +28,13 @@ use uuid::Uuid;
 use super::configs::config_source;
 use super::names::{self, Topic};
 use super::offsets::{by_lane, extent_of};
-use super::replicas::{broker_id, replica_count};
 use super::permissions::check_can_manage;
+use super::replicas::{broker_id, replica_count};
 use super::settings::{self, Configs, DEFAULT_PARTITIONS};
 use super::stream_catalog::{self, stream_ref};
-use super::{TopicError, join_bounded, find};
+use super::{TopicError, find, join_bounded};
 use crate::session::Session;
-use crate::{Caller, Extent, ClusterInfo};
+use crate::{Caller, ClusterInfo, Extent};
 
 /// The DeleteRecords offset that deletes all records.
 const HIGH_WATERMARK: i64 = -1;
@@ -57,21 +57,24 @@ pub(crate) async fn create_topics<C: Caller>(
 
 async fn create_all<C: Caller>(caller: &C, request: CreateTopicsRequest) -> CreateTopicsResponse {
     let timeout_ms = (!request.validate_only).then(|| propagation_timeout_ms(request.timeout_ms));
-    let created = join_bounded(request.topics.iter().map(|topic| create(caller, topic, timeout_ms)).collect()).await;
+    let created =
+        join_bounded(request.topics.iter().map(|topic| create(caller, topic, timeout_ms)).collect()).await;
     let results = request.topics.iter().zip(created).map(|(topic, created)| {
-        created.unwrap_or_else(|rejection| {
-            CreatableTopicResult::default()
-                .with_error_code(rejection.controller_code())
-                .with_error_message(rejection.into_message())
-        })
-        .with_name(topic.name.clone())
+        created
+            .unwrap_or_else(|rejection| {
+                CreatableTopicResult::default()
+                    .with_error_code(rejection.controller_code())
+                    .with_error_message(rejection.into_message())
+            })
+            .with_name(topic.name.clone())
     });
     CreateTopicsResponse::default().with_topics(results.collect())
 }
 
 /// Creates a topic with default settings. Succeeds if the topic already exists.
 pub(super) async fn create_default<C: Caller>(caller: &C, name: TopicName) -> Result<(), ResponseError> {
-    let requested = CreatableTopic::default().with_name(name).with_num_partitions(-1).with_replication_factor(-1);
+    let requested =
+        CreatableTopic::default().with_name(name).with_num_partitions(-1).with_replication_factor(-1);
     match create(caller, &requested, Some(DEFAULT_TIMEOUT_MS)).await {
         Err(rejection) if rejection.error != ResponseError::TopicAlreadyExists => Err(rejection.error),
         _ => Ok(()),
@@ -127,10 +130,14 @@ fn already_exists(name: &str) -> TopicError {
 }
 
 /// Converts a topic creation request to stream settings.
-fn stream_settings(requested: &CreatableTopic, cluster: &ClusterInfo) -> Result<v1::StreamSettings, TopicError> {
+fn stream_settings(
+    requested: &CreatableTopic,
+    cluster: &ClusterInfo,
+) -> Result<v1::StreamSettings, TopicError> {
     let partitions = match (requested.num_partitions, requested.replication_factor) {
         (-1, -1) if !requested.assignments.is_empty() => {
-            let indexes: HashSet<i32> = requested.assignments.iter().map(|entry| entry.partition_index).collect();
+            let indexes: HashSet<i32> =
+                requested.assignments.iter().map(|entry| entry.partition_index).collect();
             let entries = i32::try_from(requested.assignments.len()).unwrap_or(i32::MAX);
             if !(0..entries).all(|partition| indexes.contains(&partition)) {
                 let message = "assign each partition exactly once, numbered consecutively from 0";
@@ -152,10 +159,14 @@ fn stream_settings(requested: &CreatableTopic, cluster: &ClusterInfo) -> Result<
         (-1, _) => DEFAULT_PARTITIONS.cast_signed(),
         (partitions, _) => partitions,
     };
-    let mut settings = v1::StreamSettings { partitions: partition_count(partitions)?, ..v1::StreamSettings::default() };
+    let mut settings =
+        v1::StreamSettings { partitions: partition_count(partitions)?, ..v1::StreamSettings::default() };
     let mut configs = Configs::new();
     let mut entries = requested.configs.iter();
-    entries.try_for_each(|entry| settings::change(&mut configs, &entry.name, settings::SET, entry.value.as_deref()))
+    entries
+        .try_for_each(|entry| {
+            settings::change(&mut configs, &entry.name, settings::SET, entry.value.as_deref())
+        })
         .and_then(|()| settings::write(&configs, &mut settings, replica_count(cluster)))
         .map_err(|reason| TopicError::new(ResponseError::InvalidConfig, reason))?;
     Ok(settings)
@@ -194,11 +205,15 @@ pub(crate) async fn create_partitions<C: Caller>(
     add_partitions_to_all(session.caller(), request).await
 }
 
-async fn add_partitions_to_all<C: Caller>(caller: &C, request: CreatePartitionsRequest) -> CreatePartitionsResponse {
-    let outcome = request.topics.iter().map(|topic| add_partitions(caller, topic, request.validate_only)).collect();
+async fn add_partitions_to_all<C: Caller>(
+    caller: &C,
+    request: CreatePartitionsRequest,
+) -> CreatePartitionsResponse {
+    let outcome =
+        request.topics.iter().map(|topic| add_partitions(caller, topic, request.validate_only)).collect();
     let results = request.topics.iter().zip(join_bounded(outcome).await).map(|(topic, outcome)| {
-        let (error, message) =
-            outcome.map_or_else(|rejection| (rejection.controller_code(), rejection.into_message()), |()| (0, None));
+        let (error, message) = outcome
+            .map_or_else(|rejection| (rejection.controller_code(), rejection.into_message()), |()| (0, None));
         CreatePartitionsTopicResult::default()
             .with_name(topic.name.clone())
             .with_error_code(error)
@@ -207,7 +222,11 @@ async fn add_partitions_to_all<C: Caller>(caller: &C, request: CreatePartitionsR
     CreatePartitionsResponse::default().with_results(results.collect())
 }
 
-async fn add_partitions<C: Caller>(caller: &C, requested: &CreatePartitionsTopic, validate_only: bool) -> Result<(), TopicError> {
+async fn add_partitions<C: Caller>(
+    caller: &C,
+    requested: &CreatePartitionsTopic,
+    validate_only: bool,
+) -> Result<(), TopicError> {
     let topic = find::by_name(caller, &requested.name).await?;
     if !topic.is_local() {
         return Err(TopicError::read_only(
@@ -227,8 +246,10 @@ async fn add_partitions<C: Caller>(caller: &C, requested: &CreatePartitionsTopic
     if let Some(assignments) = &requested.assignments {
         let added = (new_count - old_count) as usize;
         if assignments.len() != added {
-            let message =
-                format!("the assignment lists {} partitions, but the request adds {added}", assignments.len());
+            let message = format!(
+                "the assignment lists {} partitions, but the request adds {added}",
+                assignments.len()
+            );
             return Err(TopicError::new(ResponseError::InvalidReplicaAssignment, message));
         }
         let cluster = caller.cluster_info();
@@ -253,7 +274,8 @@ pub(crate) async fn delete_topics<C: Caller>(
 async fn delete_all<C: Caller>(caller: &C, request: DeleteTopicsRequest) -> DeleteTopicsResponse {
     let timeout_ms = propagation_timeout_ms(request.timeout_ms);
     // Up to version 5, topics are identified by name only.
-    let by_name = request.topic_names.into_iter().map(|name| DeleteTopicState::default().with_name(Some(name)));
+    let by_name =
+        request.topic_names.into_iter().map(|name| DeleteTopicState::default().with_name(Some(name)));
     let topics: Vec<DeleteTopicState> = request.topics.into_iter().chain(by_name).collect();
     let deleted = join_bounded(topics.iter().map(|topic| delete(caller, topic, timeout_ms)).collect()).await;
     let results = topics.into_iter().zip(deleted).map(|(requested, deleted)| match deleted {
@@ -269,11 +291,16 @@ async fn delete_all<C: Caller>(caller: &C, request: DeleteTopicsRequest) -> Dele
     DeleteTopicsResponse::default().with_responses(results.collect())
 }
 
-async fn delete<C: Caller>(caller: &C, requested: &DeleteTopicState, timeout_ms: u64) -> Result<Topic, TopicError> {
+async fn delete<C: Caller>(
+    caller: &C,
+    requested: &DeleteTopicState,
+    timeout_ms: u64,
+) -> Result<Topic, TopicError> {
     let topic = if requested.topic_id.is_nil() {
         find::by_name(caller, requested.name.as_ref().map_or("", |name| name.as_str())).await?
     } else {
-        let unknown = || TopicError::new(ResponseError::UnknownTopicId, "the requested topic id does not exist");
+        let unknown =
+            || TopicError::new(ResponseError::UnknownTopicId, "the requested topic id does not exist");
         find::by_id(caller, requested.topic_id).ok_or_else(unknown)?
     };
     if !topic.is_local() {
@@ -305,7 +332,8 @@ pub(crate) async fn delete_records<C: Caller>(
 async fn trim_all<C: Caller>(caller: &C, request: DeleteRecordsRequest) -> DeleteRecordsResponse {
     let trimmed = join_bounded(request.topics.iter().map(|topic| trim(caller, topic)).collect()).await;
     let results = request.topics.into_iter().zip(trimmed).map(|(topic, trimmed)| {
-        let low_watermarks = trimmed.unwrap_or_else(|rejection| vec![Err(rejection.error); topic.partitions.len()]);
+        let low_watermarks =
+            trimmed.unwrap_or_else(|rejection| vec![Err(rejection.error); topic.partitions.len()]);
         let partitions = topic.partitions.iter().zip(low_watermarks).map(|(entry, low_watermark)| {
             DeleteRecordsPartitionResult::default()
                 .with_partition_index(entry.partition_index)
@@ -340,8 +368,15 @@ async fn trim<C: Caller>(
     let low_watermarks = requested.partitions.iter().map(|entry| -> Result<Offset, ResponseError> {
         let lane = topic.lane(entry.partition_index).ok_or(ResponseError::UnknownTopicOrPartition)?;
         let Extent { start, end, .. } = extent_of(lane, &extents)?;
-        let requested = if entry.offset == HIGH_WATERMARK { Some(end) } else { u64::try_from(entry.offset).ok().map(Offset) };
-        let low_watermark = requested.filter(|requested| *requested <= end).ok_or(ResponseError::OffsetOutOfRange)?.max(start);
+        let requested = if entry.offset == HIGH_WATERMARK {
+            Some(end)
+        } else {
+            u64::try_from(entry.offset).ok().map(Offset)
+        };
+        let low_watermark = requested
+            .filter(|requested| *requested <= end)
+            .ok_or(ResponseError::OffsetOutOfRange)?
+            .max(start);
         if low_watermark > start {
             trim_cursor.set(lane.origin, lane.partition, low_watermark);
         }
@@ -382,7 +417,8 @@ mod tests {
     #[test]
     fn partition_count_follows_request_or_assignment() {
         let cluster = FakeBackend::default().caller().cluster_info();
-        let partitions = |topic: &CreatableTopic| stream_settings(topic, &cluster).map(|settings| settings.partitions);
+        let partitions =
+            |topic: &CreatableTopic| stream_settings(topic, &cluster).map(|settings| settings.partitions);
         let error_code = |topic: &CreatableTopic| partitions(topic).unwrap_err().code();
         assert_eq!(partitions(&creatable_topic("a", -1, -1)), Ok(DEFAULT_PARTITIONS));
         assert_eq!(partitions(&creatable_topic("a", 6, 3)), Ok(6));
@@ -417,10 +453,14 @@ mod tests {
             CreatableTopicConfig::default().with_name(name.into()).with_value(Some(value.into()))
         };
         let orders = || creatable_topic("orders", 2, 1).with_configs(vec![config("retention.ms", "60000")]);
-        let topics =
-            vec![orders(), creatable_topic("a/b", 1, 1), creatable_topic("c", 1, 1).with_configs(vec![config("x", "1")])];
+        let topics = vec![
+            orders(),
+            creatable_topic("a/b", 1, 1),
+            creatable_topic("c", 1, 1).with_configs(vec![config("x", "1")]),
+        ];
         let send = async |topics: Vec<CreatableTopic>| {
-            let response = create_all(&backend.caller(), CreateTopicsRequest::default().with_topics(topics)).await;
+            let response =
+                create_all(&backend.caller(), CreateTopicsRequest::default().with_topics(topics)).await;
             (2..=7).for_each(|version| response.encode(&mut BytesMut::new(), version).unwrap());
             response.topics
         };
@@ -454,7 +494,8 @@ mod tests {
         let local = Topic::local(backend.caller().stream("orders").await.unwrap()).unwrap();
         let by_id = |id| DeleteTopicState::default().with_topic_id(id);
         let by_name = |name| DeleteTopicState::default().with_name(Some(topic_name(name)));
-        let topics = vec![by_id(local.id()), by_name("eu.orders"), by_name("none"), by_id(Uuid::from_u128(7))];
+        let topics =
+            vec![by_id(local.id()), by_name("eu.orders"), by_name("none"), by_id(Uuid::from_u128(7))];
         let request = DeleteTopicsRequest::default().with_topics(topics).with_timeout_ms(500);
         let response = delete_all(&backend.caller(), request).await;
         response.encode(&mut BytesMut::new(), 6).unwrap();
@@ -472,7 +513,8 @@ mod tests {
     async fn delete_records_respects_cleanup_policy() {
         for (policy, error) in [("compact", ResponseError::PolicyViolation.code()), ("compact,delete", 0)] {
             let backend = FakeBackend::default();
-            let lane = Lane { stream: backend.stream("users", 1).id, partition: Partition(0), origin: LOCAL_ORIGIN };
+            let lane =
+                Lane { stream: backend.stream("users", 1).id, partition: Partition(0), origin: LOCAL_ORIGIN };
             backend.append(lane, batch(&["a"])).unwrap();
             backend.compact("users");
             backend.on(move |_: v1::GetStreamRequest| {
@@ -487,7 +529,11 @@ mod tests {
             let response =
                 trim_all(&backend.caller(), DeleteRecordsRequest::default().with_topics(vec![topic])).await;
             assert_eq!(response.topics[0].partitions[0].error_code, error, "{policy}");
-            assert_eq!(backend.calls().iter().any(|path| path.ends_with("/TrimStream")), error == 0, "{policy}");
+            assert_eq!(
+                backend.calls().iter().any(|path| path.ends_with("/TrimStream")),
+                error == 0,
+                "{policy}"
+            );
         }
     }
 

@@ -15,10 +15,10 @@ use kafka_protocol::messages::{
 use kafka_protocol::protocol::StrBytes;
 use meridian_wire::v1;
 
-use super::replicas::{broker_id, replica_count};
 use super::permissions::check_can_manage;
-use super::settings::{self, Configs, ConfigEntry};
-use super::{TopicError, join_bounded, find, group_configs, stream_catalog};
+use super::replicas::{broker_id, replica_count};
+use super::settings::{self, ConfigEntry, Configs};
+use super::{TopicError, find, group_configs, join_bounded, stream_catalog};
 use crate::Caller;
 use crate::session::Session;
 
@@ -43,7 +43,8 @@ pub(crate) async fn describe_configs<C: Caller>(
 async fn describe<C: Caller>(caller: &C, mut request: DescribeConfigsRequest) -> DescribeConfigsResponse {
     let mut seen = HashSet::new();
     request.resources.retain(|item| seen.insert((item.resource_type, item.resource_name.clone())));
-    let lookup = join_bounded(request.resources.iter().map(|resource| read_configs(caller, resource)).collect()).await;
+    let lookup =
+        join_bounded(request.resources.iter().map(|resource| read_configs(caller, resource)).collect()).await;
     let results = request.resources.into_iter().zip(lookup).map(|(resource, lookup)| {
         let result = DescribeConfigsResult::default()
             .with_resource_type(resource.resource_type)
@@ -60,8 +61,11 @@ async fn describe<C: Caller>(caller: &C, mut request: DescribeConfigsRequest) ->
             |item: &ConfigEntry| keys.as_ref().is_none_or(|keys| keys.iter().any(|key| **key == *item.name));
         let source = if resource.resource_type == GROUP { SOURCE_GROUP } else { SOURCE_TOPIC };
         let entries = configs.into_iter().filter(is_requested).map(|item| {
-            let documentation = request.include_documentation.then(|| StrBytes::from_static_str(item.documentation));
-            config_result(item, source, request.include_synonyms).with_read_only(is_read_only).with_documentation(documentation)
+            let documentation =
+                request.include_documentation.then(|| StrBytes::from_static_str(item.documentation));
+            config_result(item, source, request.include_synonyms)
+                .with_read_only(is_read_only)
+                .with_documentation(documentation)
         });
         result.with_error_message(None).with_configs(entries.collect())
     });
@@ -91,7 +95,10 @@ fn config_result(config: ConfigEntry, set_source: i8, with_synonyms: bool) -> De
 }
 
 /// Returns a resource's configuration, and whether it is read-only.
-async fn read_configs<C: Caller>(caller: &C, resource: &DescribeConfigsResource) -> Result<(Vec<ConfigEntry>, bool), TopicError> {
+async fn read_configs<C: Caller>(
+    caller: &C,
+    resource: &DescribeConfigsResource,
+) -> Result<(Vec<ConfigEntry>, bool), TopicError> {
     let cluster = caller.cluster_info();
     let name = resource.resource_name.as_str();
     match resource.resource_type {
@@ -185,7 +192,9 @@ async fn alter_all<C: Caller>(
     alterations: Vec<Alteration>,
     validate_only: bool,
 ) -> Vec<(Alteration, i16, Option<StrBytes>)> {
-    let altered = join_bounded(alterations.iter().map(|alteration| alter(caller, alteration, validate_only)).collect()).await;
+    let altered =
+        join_bounded(alterations.iter().map(|alteration| alter(caller, alteration, validate_only)).collect())
+            .await;
     let results = alterations.into_iter().zip(altered).map(|(alteration, altered)| match altered {
         Ok(()) => (alteration, 0, None),
         Err(rejection) => (alteration, rejection.controller_code(), rejection.into_message()),
@@ -193,9 +202,20 @@ async fn alter_all<C: Caller>(
     results.collect()
 }
 
-async fn alter<C: Caller>(caller: &C, alteration: &Alteration, validate_only: bool) -> Result<(), TopicError> {
+async fn alter<C: Caller>(
+    caller: &C,
+    alteration: &Alteration,
+    validate_only: bool,
+) -> Result<(), TopicError> {
     if alteration.resource_type == GROUP {
-        return group_configs::alter(caller, &alteration.name, &alteration.changes, alteration.replace_all, validate_only).await;
+        return group_configs::alter(
+            caller,
+            &alteration.name,
+            &alteration.changes,
+            alteration.replace_all,
+            validate_only,
+        )
+        .await;
     }
     if alteration.resource_type != TOPIC {
         let message = "only topics and share groups can be configured through the Kafka API; configure a node in \
@@ -281,7 +301,12 @@ mod tests {
         assert_eq!(errors.collect::<Vec<_>>(), [0, 0, 0, 42, 3, 42]);
         let value = |index: usize, name: &str| {
             let item = response.results[index].configs.iter().find(|item| *item.name == *name).unwrap();
-            (item.value.as_deref().unwrap().to_owned(), item.config_source, item.read_only, item.synonyms.len())
+            (
+                item.value.as_deref().unwrap().to_owned(),
+                item.config_source,
+                item.read_only,
+                item.synonyms.len(),
+            )
         };
         assert_eq!(value(0, "retention.ms"), ("60000".to_owned(), SOURCE_TOPIC, false, 2));
         assert_eq!(value(0, "cleanup.policy"), ("delete".to_owned(), SOURCE_DEFAULT, false, 1));
@@ -293,11 +318,13 @@ mod tests {
     #[tokio::test]
     async fn altering_topic_updates_stream_settings() {
         let alteration =
-            |resource_type, name: &'static str, replace_all, key: &'static str, value: &'static str| Alteration {
-                resource_type,
-                name: name.into(),
-                replace_all,
-                changes: vec![(key.into(), settings::SET, Some(value.into()))],
+            |resource_type, name: &'static str, replace_all, key: &'static str, value: &'static str| {
+                Alteration {
+                    resource_type,
+                    name: name.into(),
+                    replace_all,
+                    changes: vec![(key.into(), settings::SET, Some(value.into()))],
+                }
             };
         let alterations = vec![
             alteration(TOPIC, "orders", false, "retention.ms", "120000"),

@@ -117,7 +117,7 @@ macro_rules! filter_of {
                     resource_type: asked.resource_type_filter,
                     name: asked.resource_name_filter.as_deref().map(str::to_owned),
                     pattern_type: asked.pattern_type_filter,
-                    principal: asked.principal_filter.as_deref().map(principal_of),
+                    principal: asked.principal_filter.as_deref().map(native_principal),
                     host: asked.host_filter.as_deref().map(str::to_owned),
                     operation: asked.operation,
                     permission: asked.permission_type,
@@ -159,7 +159,9 @@ pub(super) fn grants_for(
 ) -> Result<Vec<v1::Grant>, TopicError> {
     let principal = native_principal(&acl.principal);
     if acl.permission_type != ALLOW {
-        return invalid_request("DENY ACLs are not supported: remove the grants that allow the operation instead");
+        return invalid_request(
+            "DENY ACLs are not supported: remove the grants that allow the operation instead",
+        );
     }
     if &*acl.host != WILDCARD {
         return invalid_request("host-specific ACLs are not supported: omit the host");
@@ -247,7 +249,9 @@ fn is_wildcard(acl: &AclCreation) -> bool {
 /// Whether grants can allow exactly these groups to read exactly these topics.
 fn can_be_paired(topics: &[&AclCreation], groups: &[&AclCreation]) -> bool {
     let is_specific = |acl: &&AclCreation| acl.resource_pattern_type == LITERAL && !is_wildcard(acl);
-    groups.is_empty() || groups.iter().any(|group| is_wildcard(group)) || topics.iter().chain(groups).all(is_specific)
+    groups.is_empty()
+        || groups.iter().any(|group| is_wildcard(group))
+        || topics.iter().chain(groups).all(is_specific)
 }
 
 #[cfg(test)]
@@ -328,15 +332,24 @@ mod tests {
             ]),
             [ok_grants(&["publisher shop/orders"]), viewer, no_grants.clone(), no_grants.clone()]
         );
-        assert_eq!(grants_of_request(&[topic(READ), group("*")]), [ok_grants(&["consumer shop/orders"]), no_grants.clone()]);
+        assert_eq!(
+            grants_of_request(&[topic(READ), group("*")]),
+            [ok_grants(&["consumer shop/orders"]), no_grants.clone()]
+        );
         assert_eq!(grants_of_request(&[group("*")]), [no_grants], "the tool asks for its topic by itself");
         let all_topics = acl(TOPIC, LITERAL, "*", READ);
         assert_eq!(grants_of_request(&[all_topics, group("billing")]), [rejected.clone(), rejected.clone()]);
-        assert_eq!(grants_of_request(&[group("billing"), topic(CREATE)]), [rejected.clone(), rejected.clone()]);
+        assert_eq!(
+            grants_of_request(&[group("billing"), topic(CREATE)]),
+            [rejected.clone(), rejected.clone()]
+        );
         let denied = topic(READ).with_permission_type(2);
         let host_specific = topic(READ).with_host("10.0.0.1".into());
         let any_user = topic(READ).with_principal("User:*".into());
-        assert_eq!(grants_of_request(&[denied, host_specific, any_user]), [rejected.clone(), rejected.clone(), rejected]);
+        assert_eq!(
+            grants_of_request(&[denied, host_specific, any_user]),
+            [rejected.clone(), rejected.clone(), rejected]
+        );
     }
 
     #[test]
@@ -379,8 +392,10 @@ mod tests {
             acls.iter().filter(|acl| filter.matches(acl)).map(|acl| acl.name.as_str()).collect::<Vec<_>>()
         };
         assert_eq!(matching(&match_all), ["orders", "mail", "or", "*"]);
-        let topics =
-            match_all.clone().with_resource_type_filter(TOPIC).with_resource_name_filter(Some("orders".into()));
+        let topics = match_all
+            .clone()
+            .with_resource_type_filter(TOPIC)
+            .with_resource_name_filter(Some("orders".into()));
         assert_eq!(matching(&topics), ["orders"]);
         assert_eq!(matching(&topics.clone().with_pattern_type_filter(MATCH)), ["orders", "or", "*"]);
         assert_eq!(matching(&match_all.clone().with_operation(WRITE)), ["or"]);

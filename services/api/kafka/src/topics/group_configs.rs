@@ -7,8 +7,8 @@ use meridian_wire::{Reason, v1};
 
 use super::TopicError;
 use super::permissions::check_permission;
-use super::settings::{DELETE, ConfigType, SET, ConfigEntry};
-use crate::groups::{put_queue_settings, preset_queue, list_queue_settings, store_preset, stored_preset};
+use super::settings::{ConfigEntry, ConfigType, DELETE, SET};
+use crate::groups::{list_queue_settings, preset_queue, put_queue_settings, store_preset, stored_preset};
 use crate::topic::internal::SHARE_STATE_STREAM;
 use crate::{Caller, group_ids};
 
@@ -31,8 +31,20 @@ pub(super) async fn describe<C: Caller>(caller: &C, id: &str) -> Result<Vec<Conf
         None => stored_preset(caller, &name).await?,
     };
     let definitions = [
-        (OFFSET_RESET, ConfigType::Text, EARLIEST, None, "A new share group starts at the earliest retained event."),
-        (ISOLATION_LEVEL, ConfigType::Text, READ_COMMITTED, None, "A share group receives only committed events."),
+        (
+            OFFSET_RESET,
+            ConfigType::Text,
+            EARLIEST,
+            None,
+            "A new share group starts at the earliest retained event.",
+        ),
+        (
+            ISOLATION_LEVEL,
+            ConfigType::Text,
+            READ_COMMITTED,
+            None,
+            "A share group receives only committed events.",
+        ),
         (
             LOCK_DURATION,
             ConfigType::Int,
@@ -52,7 +64,14 @@ pub(super) async fn describe<C: Caller>(caller: &C, id: &str) -> Result<Vec<Conf
         let value = value
             .filter(|value: &u64| *value > 0)
             .map_or_else(|| default_value.to_owned(), |value| value.to_string());
-        ConfigEntry { name, kind, is_set: value != default_value, value, default: Some(default_value.to_owned()), documentation }
+        ConfigEntry {
+            name,
+            kind,
+            is_set: value != default_value,
+            value,
+            default: Some(default_value.to_owned()),
+            documentation,
+        }
     });
     Ok(entries.collect())
 }
@@ -67,8 +86,11 @@ pub(super) async fn alter<C: Caller>(
     validate_only: bool,
 ) -> Result<(), TopicError> {
     let invalid = |why| TopicError::new(ResponseError::InvalidConfig, why);
-    let mut pending =
-        if replace_all { QueueChanges { lease_ms: Some(0), max_tries: Some(0) } } else { QueueChanges::default() };
+    let mut pending = if replace_all {
+        QueueChanges { lease_ms: Some(0), max_tries: Some(0) }
+    } else {
+        QueueChanges::default()
+    };
     for (key, operation, value) in changes {
         pending.record(key, *operation, value.as_deref()).map_err(invalid)?;
     }
@@ -160,7 +182,11 @@ impl QueueChanges {
                     "{key} is always {READ_COMMITTED}; use a consumer group to read uncommitted events"
                 ));
             }
-            _ => return Err(format!("cannot set {key} on a group: only {LOCK_DURATION} and {DELIVERY_LIMIT} can be set")),
+            _ => {
+                return Err(format!(
+                    "cannot set {key} on a group: only {LOCK_DURATION} and {DELIVERY_LIMIT} can be set"
+                ));
+            }
         }
         Ok(())
     }

@@ -43,7 +43,8 @@ async fn describe<C: Caller>(caller: &C, request: DescribeLogDirsRequest) -> Des
         Some(requested) => {
             let mut seen = HashSet::new();
             for entry in requested {
-                if let Some(topic) = visible.get(entry.topic.as_str()).filter(|topic| seen.insert(topic.id())) {
+                if let Some(topic) = visible.get(entry.topic.as_str()).filter(|topic| seen.insert(topic.id()))
+                {
                     lookups.push(partition_sizes(caller, &cluster, topic, entry.partitions));
                 }
             }
@@ -66,7 +67,8 @@ async fn partition_sizes<C: Caller>(
     let extents = by_lane(caller.extents(topic.stream(), None).await.unwrap_or_default());
     let partitions = partitions.into_iter().filter_map(|index| {
         let extent = extents.get(&topic.lane(index)?)?;
-        let is_local = replica_nodes(topic, extent.lane.partition.0, cluster).contains(&broker_id(cluster.local_node));
+        let is_local =
+            replica_nodes(topic, extent.lane.partition.0, cluster).contains(&broker_id(cluster.local_node));
         let partition = DescribeLogDirsPartition::default().with_partition_index(index);
         is_local.then(|| partition.with_partition_size(extent.bytes.cast_signed()))
     });
@@ -88,10 +90,12 @@ mod tests {
     #[tokio::test]
     async fn sizes_are_reported_for_all_partitions_or_the_requested_ones() {
         let backend = FakeBackend::default();
-        let lane = Lane { stream: backend.stream("orders", 2).id, partition: Partition(1), origin: LOCAL_ORIGIN };
+        let lane =
+            Lane { stream: backend.stream("orders", 2).id, partition: Partition(1), origin: LOCAL_ORIGIN };
         backend.append(lane, batch(&["a"])).unwrap();
         let list_sizes = async |topics: Option<Vec<DescribableLogDirTopic>>| {
-            let response = describe(&backend.caller(), DescribeLogDirsRequest::default().with_topics(topics)).await;
+            let response =
+                describe(&backend.caller(), DescribeLogDirsRequest::default().with_topics(topics)).await;
             (1..=4).for_each(|version| response.encode(&mut BytesMut::new(), version).unwrap());
             let mut rows = Vec::new();
             for topic in &response.results[0].topics {
@@ -103,7 +107,10 @@ mod tests {
             rows
         };
         let non_empty_row = format!("orders-1 {}", batch(&["a"]).len());
-        assert_eq!(list_sizes(None).await, ["eu.orders-0 0", "eu.orders-1 0", "orders-0 0", non_empty_row.as_str()]);
+        assert_eq!(
+            list_sizes(None).await,
+            ["eu.orders-0 0", "eu.orders-1 0", "orders-0 0", non_empty_row.as_str()]
+        );
         let requested = ["orders", "none"].map(|name| {
             DescribableLogDirTopic::default()
                 .with_topic(TopicName(StrBytes::from_static_str(name)))

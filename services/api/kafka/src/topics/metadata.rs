@@ -21,9 +21,9 @@ use kafka_protocol::protocol::StrBytes;
 use meridian_wire::{ApiError, Reason};
 
 use super::names::Topic;
-use super::replicas::{broker_id, replica_nodes};
 use super::permissions::Permissions;
-use super::{admin, join_bounded, find, names};
+use super::replicas::{broker_id, replica_nodes};
+use super::{admin, find, join_bounded, names};
 use crate::session::Session;
 use crate::{Caller, ClusterInfo, error_codes};
 
@@ -51,17 +51,24 @@ async fn build_metadata<C: Caller>(caller: &C, version: i16, request: MetadataRe
     let mut topics = Vec::new();
     if wants_all {
         for topic in names::listed(&caller.streams()).values() {
-            topics.push(topic_metadata(topic, &cluster).with_topic_authorized_operations(permissions.on_topic(topic).await));
+            topics.push(
+                topic_metadata(topic, &cluster)
+                    .with_topic_authorized_operations(permissions.on_topic(topic).await),
+            );
         }
     } else {
         let mut requested = request.topics.unwrap_or_default();
         let mut seen = HashSet::new();
         requested.retain(|topic| seen.insert((topic.topic_id, topic.name.clone())));
         let auto_create = cluster.auto_create_topics && request.allow_auto_topic_creation;
-        let found = join_bounded(requested.iter().map(|topic| find_or_create(caller, topic, auto_create, &cluster)).collect()).await;
+        let found = join_bounded(
+            requested.iter().map(|topic| find_or_create(caller, topic, auto_create, &cluster)).collect(),
+        )
+        .await;
         for (requested, found) in requested.into_iter().zip(found) {
             topics.push(match found {
-                Ok(topic) => topic_metadata(&topic, &cluster).with_topic_authorized_operations(permissions.on_topic(&topic).await),
+                Ok(topic) => topic_metadata(&topic, &cluster)
+                    .with_topic_authorized_operations(permissions.on_topic(&topic).await),
                 Err(error) => MetadataResponseTopic::default()
                     .with_error_code(error.code())
                     .with_name(requested.name)
@@ -69,7 +76,8 @@ async fn build_metadata<C: Caller>(caller: &C, version: i16, request: MetadataRe
             });
         }
     }
-    let permissions = Permissions::load(caller, request.include_cluster_authorized_operations).await.on_cluster().await;
+    let permissions =
+        Permissions::load(caller, request.include_cluster_authorized_operations).await.on_cluster().await;
     MetadataResponse::default()
         .with_brokers(brokers(&cluster))
         .with_controller_id(broker_id(cluster.local_node))
@@ -93,7 +101,8 @@ async fn find_or_create<C: Caller>(
         let prefix = name.split_once('.').map(|(prefix, _)| prefix);
         name.starts_with("__") || cluster.regions.iter().any(|region| Some(region.as_str()) == prefix)
     };
-    let Some(name) = requested.name.clone().filter(|name| auto_create && is_missing && !is_reserved(name)) else {
+    let Some(name) = requested.name.clone().filter(|name| auto_create && is_missing && !is_reserved(name))
+    else {
         return found;
     };
     // This lookup fails immediately if the catalog has no leader, whereas a proposal would wait for one.
@@ -180,7 +189,8 @@ pub(crate) async fn describe_cluster<C: Caller>(
             .with_error_message(Some(StrBytes::from_static_str(message)))
             .with_endpoint_type(request.endpoint_type);
     }
-    let permissions = Permissions::load(caller, request.include_cluster_authorized_operations).await.on_cluster().await;
+    let permissions =
+        Permissions::load(caller, request.include_cluster_authorized_operations).await.on_cluster().await;
     let brokers = brokers(&cluster).into_iter().map(|broker| {
         DescribeClusterBroker::default()
             .with_broker_id(broker.node_id)
@@ -250,7 +260,9 @@ async fn describe_page<C: Caller>(
             .with_topic_id(topic.id())
             .with_is_internal(topic.is_hidden())
             .with_topic_authorized_operations(permissions.on_topic(&topic).await)
-            .with_partitions((from..end).map(|partition| partition_description(&topic, partition, &cluster)).collect());
+            .with_partitions(
+                (from..end).map(|partition| partition_description(&topic, partition, &cluster)).collect(),
+            );
         response.topics.push(entry);
         if end < topic.stream().partitions {
             return response.with_next_cursor(Some(cursor(name, end)));
@@ -264,7 +276,11 @@ fn cursor(name: &str, partition: u32) -> Cursor {
     Cursor::default().with_topic_name(topic_name(name)).with_partition_index(partition.cast_signed())
 }
 
-fn partition_description(topic: &Topic, partition: u32, cluster: &ClusterInfo) -> DescribeTopicPartitionsResponsePartition {
+fn partition_description(
+    topic: &Topic,
+    partition: u32,
+    cluster: &ClusterInfo,
+) -> DescribeTopicPartitionsResponsePartition {
     let nodes = replica_nodes(topic, partition, cluster);
     let (error, leader) = error_and_leader(&nodes);
     DescribeTopicPartitionsResponsePartition::default()
@@ -288,13 +304,17 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
-    use crate::fake::{REMOTE_ORIGIN, FakeBackend};
+    use crate::fake::{FakeBackend, REMOTE_ORIGIN};
 
     fn request_topic(name: &str) -> MetadataRequestTopic {
         MetadataRequestTopic::default().with_name(Some(topic_name(name)))
     }
 
-    async fn topic_summaries(backend: &FakeBackend, version: i16, topics: Option<Vec<MetadataRequestTopic>>) -> Vec<String> {
+    async fn topic_summaries(
+        backend: &FakeBackend,
+        version: i16,
+        topics: Option<Vec<MetadataRequestTopic>>,
+    ) -> Vec<String> {
         let request = MetadataRequest::default().with_topics(topics);
         let response = build_metadata(&backend.caller(), version, request).await;
         response.encode(&mut BytesMut::new(), version).unwrap();
@@ -344,7 +364,8 @@ mod tests {
     async fn marks_internal_topics() {
         let backend = FakeBackend::default();
         backend.stream("orders", 2);
-        let topics = build_metadata(&backend.caller(), 12, MetadataRequest::default().with_topics(None)).await.topics;
+        let topics =
+            build_metadata(&backend.caller(), 12, MetadataRequest::default().with_topics(None)).await.topics;
         assert_eq!(topics.iter().map(|topic| topic.is_internal).collect::<Vec<_>>(), [true, false, false]);
         assert_eq!((topics[0].partitions.len(), topics[0].partitions[0].error_code), (1, 0));
     }
@@ -384,7 +405,8 @@ mod tests {
                 assert!(partition.eligible_leader_replicas.is_some() && partition.last_known_elr.is_some());
             }
             let summaries = response.topics.iter().map(|topic| {
-                let partitions: Vec<i32> = topic.partitions.iter().map(|entry| entry.partition_index).collect();
+                let partitions: Vec<i32> =
+                    topic.partitions.iter().map(|entry| entry.partition_index).collect();
                 format!("{}{partitions:?}", topic.name.as_ref().unwrap().as_str())
             });
             pages.push(summaries.collect::<Vec<_>>().join(" "));

@@ -20,7 +20,7 @@ use meridian_types::{Lane, Offset, Timestamp};
 use meridian_wire::ApiError;
 
 use super::names::Topic;
-use super::{join_bounded, find, internal, time_lookup};
+use super::{find, internal, join_bounded, time_lookup};
 use crate::gap_notices::GapNotices;
 use crate::session::Session;
 use crate::{Caller, Extent, error_codes};
@@ -69,8 +69,9 @@ async fn topic_offsets<C: Caller>(
     requested: &ListOffsetsTopic,
 ) -> ListOffsetsTopicResponse {
     let result = lookup_offsets(caller, notices, options, requested).await;
-    let partitions =
-        result.unwrap_or_else(|error| requested.partitions.iter().map(|partition| error_response(partition, error)).collect());
+    let partitions = result.unwrap_or_else(|error| {
+        requested.partitions.iter().map(|partition| error_response(partition, error)).collect()
+    });
     ListOffsetsTopicResponse::default().with_name(requested.name.clone()).with_partitions(partitions)
 }
 
@@ -87,13 +88,15 @@ async fn lookup_offsets<C: Caller>(
     requested: &ListOffsetsTopic,
 ) -> Result<Vec<ListOffsetsPartitionResponse>, ResponseError> {
     // All searches start from the earliest requested timestamp and read forward.
-    let earliest = requested.partitions.iter().map(|partition| partition.timestamp).filter(|time| *time >= 0).min();
+    let earliest =
+        requested.partitions.iter().map(|partition| partition.timestamp).filter(|time| *time >= 0).min();
     let since = earliest.map(|time| Timestamp(time.saturating_sub(MAX_CLOCK_SKEW_MS).max(0).cast_unsigned()));
     let (topic, mut extents) =
         topic_extents(caller, &requested.name, since).await.map_err(|error| error_codes::error(&error))?;
     if only_stable {
         for extent in extents.values_mut() {
-            (extent.end, extent.offset_at_time) = (extent.stable, extent.offset_at_time.filter(|position| *position < extent.stable));
+            (extent.end, extent.offset_at_time) =
+                (extent.stable, extent.offset_at_time.filter(|position| *position < extent.stable));
         }
     }
     let (mut seen, mut lookups) = (HashSet::new(), Vec::new());
@@ -106,14 +109,17 @@ async fn lookup_offsets<C: Caller>(
         let extent = extent.map(|extent| after_reported_gap(extent, notices));
         lookups.push(locate(caller, extent, partition.timestamp));
     }
-    let result = requested.partitions.iter().zip(join_bounded(lookups).await).map(|(partition, located)| match located {
-        Ok((offset, timestamp)) => ListOffsetsPartitionResponse::default()
-            .with_partition_index(partition.partition_index)
-            .with_offset(offset)
-            .with_timestamp(timestamp)
-            .with_leader_epoch(if version >= FIRST_EPOCH_VERSION { topic.epoch() } else { -1 }),
-        Err(error) => error_response(partition, error),
-    });
+    let result =
+        requested.partitions.iter().zip(join_bounded(lookups).await).map(
+            |(partition, located)| match located {
+                Ok((offset, timestamp)) => ListOffsetsPartitionResponse::default()
+                    .with_partition_index(partition.partition_index)
+                    .with_offset(offset)
+                    .with_timestamp(timestamp)
+                    .with_leader_epoch(if version >= FIRST_EPOCH_VERSION { topic.epoch() } else { -1 }),
+                Err(error) => error_response(partition, error),
+            },
+        );
     Ok(result.collect())
 }
 
@@ -188,7 +194,8 @@ pub(crate) async fn offset_for_leader_epoch<C: Caller>(
 }
 
 async fn epoch_ends<C: Caller>(caller: &C, requested: &OffsetForLeaderTopic) -> OffsetForLeaderTopicResult {
-    let lookup = topic_extents(caller, &requested.topic, None).await.map_err(|error| error_codes::error(&error));
+    let lookup =
+        topic_extents(caller, &requested.topic, None).await.map_err(|error| error_codes::error(&error));
     let partitions = requested.partitions.iter().map(|partition| {
         let end = match &lookup {
             Ok((topic, extents)) => epoch_end(topic, partition, extents),
@@ -237,7 +244,7 @@ mod tests {
     use meridian_types::Partition;
 
     use super::*;
-    use crate::fake::{REMOTE_ORIGIN, FakeBackend, LOCAL_ORIGIN, batch};
+    use crate::fake::{FakeBackend, LOCAL_ORIGIN, REMOTE_ORIGIN, batch};
 
     /// Returns the error code, offset, timestamp and epoch of each partition.
     async fn query_offsets(
@@ -267,7 +274,8 @@ mod tests {
     #[tokio::test]
     async fn lists_offsets_by_position_and_timestamp() {
         let backend = FakeBackend::default();
-        let lane = Lane { stream: backend.stream("orders", 2).id, partition: Partition(0), origin: LOCAL_ORIGIN };
+        let lane =
+            Lane { stream: backend.stream("orders", 2).id, partition: Partition(0), origin: LOCAL_ORIGIN };
         for values in [&["a", "b", "c"][..], &["d"]] {
             backend.append(lane, batch(values)).unwrap();
         }
@@ -287,7 +295,8 @@ mod tests {
             }
         }
         let error_row = |error| (error, -1, -1, -1);
-        let with_duplicate = query_offsets(&backend, 4, "orders", &[(0, LATEST), (0, EARLIEST), (2, LATEST)]).await;
+        let with_duplicate =
+            query_offsets(&backend, 4, "orders", &[(0, LATEST), (0, EARLIEST), (2, LATEST)]).await;
         assert_eq!(with_duplicate, [(0, 4, -1, 1), error_row(42), error_row(3)]);
         assert_eq!(query_offsets(&backend, 4, "eu.orders", &[(0, LATEST)]).await, [(0, 0, -1, 1)]);
         assert_eq!(query_offsets(&backend, 4, "none", &[(0, LATEST)]).await, [error_row(3)]);

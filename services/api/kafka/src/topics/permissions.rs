@@ -73,8 +73,11 @@ impl<'a, C: Caller> Permissions<'a, C> {
         if self.tenant.is_empty() {
             return UNKNOWN;
         }
-        let alter = if self.is_allowed("manage-access", "cluster").await { operation_mask(&[ALTER]) } else { 0 };
-        alter | (self.on_all_topics & operation_mask(&[CREATE])) | operation_mask(&[DESCRIBE, DESCRIBE_CONFIGS, IDEMPOTENT_WRITE])
+        let alter =
+            if self.is_allowed("manage-access", "cluster").await { operation_mask(&[ALTER]) } else { 0 };
+        alter
+            | (self.on_all_topics & operation_mask(&[CREATE]))
+            | operation_mask(&[DESCRIBE, DESCRIBE_CONFIGS, IDEMPOTENT_WRITE])
     }
 
     async fn on_matching(&self, pattern: &str) -> i32 {
@@ -133,7 +136,7 @@ pub(super) async fn check_permission<C: Caller>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fake::{REMOTE_ORIGIN, FakeBackend};
+    use crate::fake::{FakeBackend, REMOTE_ORIGIN};
 
     #[tokio::test]
     async fn authorized_operations_follow_grants() {

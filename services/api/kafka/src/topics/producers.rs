@@ -10,7 +10,7 @@ use kafka_protocol::messages::{DescribeProducersRequest, DescribeProducersRespon
 use meridian_wire::v1;
 
 use super::names::Topic;
-use super::{TopicError, join_bounded, find};
+use super::{TopicError, find, join_bounded};
 use crate::Caller;
 use crate::session::Session;
 
@@ -29,14 +29,20 @@ pub(crate) async fn describe_producers<C: Caller>(
 
 async fn describe_topic<C: Caller>(caller: &C, requested: &TopicRequest) -> TopicResponse {
     let topic = find::by_name(caller, &requested.name).await.map_err(TopicError::from);
-    let lookups = requested.partition_indexes.iter().map(|index| partition_producers(caller, &topic, *index)).collect();
-    let partitions = requested.partition_indexes.iter().zip(join_bounded(lookups).await).map(|(index, result)| {
-        let partition = PartitionResponse::default().with_partition_index(*index);
-        match result {
-            Ok(producers) => partition.with_active_producers(producers.iter().map(producer_state).collect()),
-            Err(error) => partition.with_error_code(error.code()).with_error_message(error.into_message()),
-        }
-    });
+    let lookups =
+        requested.partition_indexes.iter().map(|index| partition_producers(caller, &topic, *index)).collect();
+    let partitions =
+        requested.partition_indexes.iter().zip(join_bounded(lookups).await).map(|(index, result)| {
+            let partition = PartitionResponse::default().with_partition_index(*index);
+            match result {
+                Ok(producers) => {
+                    partition.with_active_producers(producers.iter().map(producer_state).collect())
+                }
+                Err(error) => {
+                    partition.with_error_code(error.code()).with_error_message(error.into_message())
+                }
+            }
+        });
     TopicResponse::default().with_name(requested.name.clone()).with_partitions(partitions.collect())
 }
 

@@ -40,14 +40,15 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::fake::{REMOTE_ORIGIN, FakeBackend};
+    use crate::fake::{FakeBackend, REMOTE_ORIGIN};
     use crate::{Broker, Caller as _, StreamView};
 
     #[test]
     fn lists_leader_first_or_falls_back_to_any_broker() {
         let backend = FakeBackend::default();
         let broker = |node| Broker { node: NodeId(node), host: "localhost".into(), port: 9092 };
-        let cluster = ClusterInfo { brokers: [2, 3, 5, 7].map(broker).into(), ..backend.caller().cluster_info() };
+        let cluster =
+            ClusterInfo { brokers: [2, 3, 5, 7].map(broker).into(), ..backend.caller().cluster_info() };
         let leaders = vec![Some(NodeId(5)), None, Some(NodeId(4))];
         let orders = Arc::new(StreamView { leaders, ..StreamView::clone(&backend.stream("orders", 3)) });
         let nodes = |topic: &Topic| [0, 1, 2].map(|partition| replica_nodes(topic, partition, &cluster));

@@ -11,7 +11,7 @@ use meridian_types::limits::message_bytes;
 use meridian_types::settings::{CleanupPolicy, MaxMessageBytes};
 use meridian_wire::v1;
 
-use crate::{TopicRules, ClusterInfo};
+use crate::{ClusterInfo, TopicRules};
 
 /// Key prefix of the stream labels that store Kafka settings.
 const LABEL_PREFIX: &str = "kafka.";
@@ -45,7 +45,12 @@ struct ConfigDef {
     documentation: &'static str,
 }
 
-const fn define(name: &'static str, kind: ConfigType, default: Option<&'static str>, documentation: &'static str) -> ConfigDef {
+const fn define(
+    name: &'static str,
+    kind: ConfigType,
+    default: Option<&'static str>,
+    documentation: &'static str,
+) -> ConfigDef {
     ConfigDef { name, kind, default, documentation }
 }
 
@@ -261,11 +266,14 @@ pub(super) fn read(settings: &v1::StreamSettings) -> Configs {
         Some((definition.name.to_owned(), value.clone()))
     });
     let mut configs: Configs = from_labels.collect();
-    for (name, effective) in [(RETENTION_MS, settings.retention_ms), (RETENTION_BYTES, settings.retention_bytes)] {
+    for (name, effective) in
+        [(RETENTION_MS, settings.retention_ms), (RETENTION_BYTES, settings.retention_bytes)]
+    {
         let Some(effective) = effective else { continue };
         // Report the requested value if it was raised to the minimum.
         let requested = configs.get(name).and_then(|requested| requested.parse().ok());
-        let effective = requested.filter(|requested| clamp_retention(name, *requested) == effective).unwrap_or(effective);
+        let effective =
+            requested.filter(|requested| clamp_retention(name, *requested) == effective).unwrap_or(effective);
         configs.insert(name.to_owned(), effective.min(i64::MAX.cast_unsigned()).to_string());
     }
     // A retention limit that was set through another API adds `delete` to the policy.
@@ -296,7 +304,9 @@ pub(super) fn write(
     };
     let effective = |name: &str| bound(name).map(|bound| clamp_retention(name, bound));
     (settings.retention_ms, settings.retention_bytes) = (effective(RETENTION_MS), effective(RETENTION_BYTES));
-    settings.labels.retain(|key, _| key.strip_prefix(LABEL_PREFIX).is_none_or(|name| find_def(name).is_err()));
+    settings
+        .labels
+        .retain(|key, _| key.strip_prefix(LABEL_PREFIX).is_none_or(|name| find_def(name).is_err()));
     for (name, value) in configs {
         let is_exact = bound(name).is_some() && bound(name) == effective(name);
         if !matches!(name.as_str(), RETENTION_MS | RETENTION_BYTES) || !is_exact {
@@ -372,7 +382,14 @@ pub(super) fn describe(settings: &v1::StreamSettings, replicas: usize) -> Vec<Co
         };
         let is_set = explicit.is_some();
         let value = explicit.or_else(|| default.clone())?;
-        Some(ConfigEntry { name: definition.name, kind: definition.kind, value, is_set, default, documentation: definition.documentation })
+        Some(ConfigEntry {
+            name: definition.name,
+            kind: definition.kind,
+            value,
+            is_set,
+            default,
+            documentation: definition.documentation,
+        })
     });
     described.collect()
 }
@@ -405,7 +422,12 @@ pub(super) fn broker_configs(replicas: usize, cluster: &ClusterInfo) -> Vec<Conf
             text("true"),
             "A principal that can manage a stream can delete its topic.",
         ),
-        ("log.cleanup.policy", ConfigType::List, text("delete"), "See the topic configuration cleanup.policy."),
+        (
+            "log.cleanup.policy",
+            ConfigType::List,
+            text("delete"),
+            "See the topic configuration cleanup.policy.",
+        ),
         (
             "log.message.timestamp.type",
             ConfigType::Text,
@@ -420,8 +442,18 @@ pub(super) fn broker_configs(replicas: usize, cluster: &ClusterInfo) -> Vec<Conf
             text(DEFAULT_MAX_MESSAGE_BYTES),
             "See the topic configuration max.message.bytes.",
         ),
-        (MIN_INSYNC_REPLICAS, ConfigType::Int, majority(replicas).to_string(), "See the topic configuration min.insync.replicas."),
-        ("num.partitions", ConfigType::Int, DEFAULT_PARTITIONS.to_string(), "Default partition count of new topics."),
+        (
+            MIN_INSYNC_REPLICAS,
+            ConfigType::Int,
+            majority(replicas).to_string(),
+            "See the topic configuration min.insync.replicas.",
+        ),
+        (
+            "num.partitions",
+            ConfigType::Int,
+            DEFAULT_PARTITIONS.to_string(),
+            "Default partition count of new topics.",
+        ),
         (
             "transaction.max.timeout.ms",
             ConfigType::Int,
@@ -490,7 +522,8 @@ mod tests {
 
     #[test]
     fn retention_applies_unless_compact_only() {
-        let effective = |entries: &[(&str, &str)]| settings_with(entries).map(|settings| settings.retention_ms);
+        let effective =
+            |entries: &[(&str, &str)]| settings_with(entries).map(|settings| settings.retention_ms);
         let week = ("retention.ms", "604800000");
         assert_eq!(effective(&[week]), Ok(Some(604_800_000)));
         assert_eq!(effective(&[week, ("cleanup.policy", "compact")]), Ok(None));
@@ -568,8 +601,9 @@ mod tests {
     fn describes_explicit_and_default_values() {
         let settings = settings_with(&[("retention.ms", "60000"), ("flush.ms", "9")]).unwrap();
         let described = describe(&settings, 3);
-        let value =
-            |name| described.iter().find(|item| item.name == name).map(|item| (item.value.as_str(), item.is_set));
+        let value = |name| {
+            described.iter().find(|item| item.name == name).map(|item| (item.value.as_str(), item.is_set))
+        };
         assert_eq!(value("retention.ms"), Some(("60000", true)));
         assert_eq!(value("flush.ms"), Some(("9", true)));
         assert_eq!(value("cleanup.policy"), Some(("delete", false)));
@@ -587,7 +621,8 @@ mod tests {
             TopicRules::default()
         );
         assert!(
-            rules(&[(CLEANUP_POLICY, "compact")]).is_compacted && rules(&[(CLEANUP_POLICY, "delete, compact")]).is_compacted
+            rules(&[(CLEANUP_POLICY, "compact")]).is_compacted
+                && rules(&[(CLEANUP_POLICY, "delete, compact")]).is_compacted
         );
         assert_eq!(rules(&[(COMPRESSION_TYPE, "uncompressed")]).codec, Some(Codec::None));
         let limited = rules(&[(MAX_DIFFERENCE, "9"), (MAX_FUTURE, "5")]);

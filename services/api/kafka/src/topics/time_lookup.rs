@@ -9,8 +9,8 @@ use kafka_protocol::ResponseError;
 use meridian_batch::{BatchView, Limits, decode, outside_transaction};
 use meridian_types::{Lane, Offset, Timestamp};
 
-use super::time_search::{TimestampedOffset, Search, end_offset};
-use crate::{Caller, Extent, ReadResult, ReadRequest, error_codes};
+use super::time_search::{Search, TimestampedOffset, end_offset};
+use crate::{Caller, Extent, ReadRequest, ReadResult, error_codes};
 
 /// Bytes per read in the search for the highest timestamp.
 const SCAN_BYTES: usize = 256 << 10;
@@ -40,7 +40,10 @@ pub(super) async fn first_since<C: Caller>(
 ///
 /// The index usually points to its batch, but that batch may be a transaction marker, deleted, or beyond the extent. So
 /// the search continues wherever the index allows a higher timestamp than the best so far.
-pub(super) async fn max_timestamp_event<C: Caller>(caller: &C, extent: Extent) -> Result<Option<TimestampedOffset>, ResponseError> {
+pub(super) async fn max_timestamp_event<C: Caller>(
+    caller: &C,
+    extent: Extent,
+) -> Result<Option<TimestampedOffset>, ResponseError> {
     let search = async {
         let Extent { lane, start, end, .. } = extent;
         if start >= end {
@@ -94,9 +97,10 @@ async fn scan<C: Caller>(
         }
         let records = decode(outside_transaction(batch.clone()), &Limits::STORED)
             .map_err(|_| ResponseError::KafkaStorageError)?;
-        let events = records
-            .filter(|record| (extent.start..extent.end).contains(&record.offset))
-            .map(|record| TimestampedOffset { offset: record.offset, timestamp: record.event.timestamp.0.cast_signed() });
+        let events =
+            records.filter(|record| (extent.start..extent.end).contains(&record.offset)).map(|record| {
+                TimestampedOffset { offset: record.offset, timestamp: record.event.timestamp.0.cast_signed() }
+            });
         *best = events.chain(*best).max_by_key(|found| (found.timestamp, Reverse(found.offset)));
     }
     Ok(next)
@@ -110,7 +114,8 @@ async fn read<C: Caller>(
     max_bytes: usize,
 ) -> Result<ReadResult, ResponseError> {
     loop {
-        let fetched = caller.read(vec![ReadRequest { lane, from, max_bytes, read_committed: false }]).await.pop();
+        let fetched =
+            caller.read(vec![ReadRequest { lane, from, max_bytes, read_committed: false }]).await.pop();
         let fetched =
             fetched.ok_or(ResponseError::UnknownServerError)?.map_err(|error| error_codes::error(&error))?;
         if from < fetched.start {
@@ -135,7 +140,8 @@ mod tests {
     #[tokio::test]
     async fn finds_max_timestamp_anywhere_in_extent() {
         let backend = FakeBackend::default();
-        let lane = Lane { stream: backend.stream("orders", 1).id, partition: Partition(0), origin: LOCAL_ORIGIN };
+        let lane =
+            Lane { stream: backend.stream("orders", 1).id, partition: Partition(0), origin: LOCAL_ORIGIN };
         for offset in 0..5000 {
             let time = match offset {
                 7 | 900 => 90_000,

@@ -51,7 +51,8 @@ impl Search {
     /// Starts a search for the first event at or after `time`, between `from` and `end`. No event before `from` may
     /// match.
     pub fn since(time: i64, from: Offset, end: Offset) -> Self {
-        let stage = if from < end { Stage::Scan { at: from, reads_left: MAX_SCAN_READS } } else { Stage::Done(None) };
+        let stage =
+            if from < end { Stage::Scan { at: from, reads_left: MAX_SCAN_READS } } else { Stage::Done(None) };
         Self { time, end, stage }
     }
 
@@ -86,7 +87,9 @@ impl Search {
                 let mut candidates = views().filter(|(_, view)| view.max_timestamp() >= self.time);
                 let found = candidates.find_map(|(batch, _)| self.first_match(batch, from));
                 match views().next_back().map(|(_, view)| end_offset(&view)).filter(|at| *at < self.end) {
-                    Some(at) if found.is_none() && reads_left > 1 => Stage::Scan { at, reads_left: reads_left - 1 },
+                    Some(at) if found.is_none() && reads_left > 1 => {
+                        Stage::Scan { at, reads_left: reads_left - 1 }
+                    }
                     Some(at) if found.is_none() => Stage::Bisect { low: at, high: self.end },
                     _ => Stage::Done(found),
                 }
@@ -115,8 +118,10 @@ impl Search {
     /// Returns the first event in a batch that is at or after both the search time and `from`.
     fn first_match(&self, batch: &Bytes, from: Offset) -> Option<TimestampedOffset> {
         let records = decode(outside_transaction(batch.clone()), &Limits::STORED).ok()?;
-        let mut times = records
-            .map(|record| TimestampedOffset { offset: record.offset, timestamp: record.event.timestamp.0.cast_signed() });
+        let mut times = records.map(|record| TimestampedOffset {
+            offset: record.offset,
+            timestamp: record.event.timestamp.0.cast_signed(),
+        });
         times.find(|found| found.timestamp >= self.time && found.offset >= from)
     }
 }
@@ -175,7 +180,8 @@ mod tests {
 
     #[test]
     fn searches_long_lane_in_few_reads() {
-        let times: Vec<[u64; 3]> = (0..10_000).map(|index| [index * 10, index * 10 + 3, index * 10 + 6]).collect();
+        let times: Vec<[u64; 3]> =
+            (0..10_000).map(|index| [index * 10, index * 10 + 3, index * 10 + 6]).collect();
         let lane = lane(&times.iter().map(<[u64; 3]>::as_slice).collect::<Vec<_>>());
         let end = Offset(30_000);
         for (time, expected) in [

@@ -70,8 +70,9 @@ pub(crate) async fn list_transactions<C: Caller>(
             .with_transaction_state(state_name(&stored))
             .with_transactional_id(TransactionalId(StrBytes::from_string(stored.id)))
     });
-    let is_known =
-        |name: &str| UNUSED_STATES.contains(&name) || STATES.iter().any(|(_, known_name)| *known_name == name);
+    let is_known = |name: &str| {
+        UNUSED_STATES.contains(&name) || STATES.iter().any(|(_, known_name)| *known_name == name)
+    };
     let unknown = request.state_filters.iter().filter(|name| !is_known(name)).cloned().collect();
     let response = ListTransactionsResponse::default().with_error_code(error_code);
     response.with_transaction_states(states.collect()).with_unknown_state_filters(unknown)
@@ -87,10 +88,14 @@ pub(crate) async fn describe_transactions<C: Caller>(
     let transactions = list(caller, ids.iter().map(|id| id.to_string()).collect()).await;
     let states = ids.into_iter().map(|id| {
         let found = transactions.as_ref().map_err(|error| *error).and_then(|transactions| {
-            transactions.iter().find(|stored| stored.id == id.as_str()).ok_or(ResponseError::TransactionalIdNotFound)
+            transactions
+                .iter()
+                .find(|stored| stored.id == id.as_str())
+                .ok_or(ResponseError::TransactionalIdNotFound)
         });
-        let state =
-            described::TransactionState::default().with_transactional_id(id).with_error_code(error_code(&found));
+        let state = described::TransactionState::default()
+            .with_transactional_id(id)
+            .with_error_code(error_code(&found));
         let Ok(stored) = found else { return state };
         let producer = stored.producer.unwrap_or_default();
         state

@@ -25,7 +25,7 @@ use v1::transaction_response::Refusal;
 pub(crate) use self::lists::{describe_transactions, list_transactions};
 use crate::session::Session;
 use crate::topic::find;
-use crate::{Caller, group_ids, error_codes};
+use crate::{Caller, error_codes, group_ids};
 
 /// The coordinator of the group with this name also coordinates the tenant's transactions. Sending clients there saves
 /// a hop.
@@ -99,7 +99,8 @@ pub(crate) async fn init<C: Caller>(
     unused_id: i64,
 ) -> Result<v1::TransactionProducer, ResponseError> {
     let (id, epoch) = (request.producer_id, request.producer_epoch);
-    let producer = Producer { transactional_id, id, epoch, supports_fenced: version >= INIT_FENCED_MIN_VERSION };
+    let producer =
+        Producer { transactional_id, id, epoch, supports_fenced: version >= INIT_FENCED_MIN_VERSION };
     let init = Init {
         timeout_ms: u32::try_from(request.transaction_timeout_ms).unwrap_or(0),
         unused_producer: unused_id,
@@ -118,7 +119,8 @@ pub(crate) async fn add_partitions<C: Caller>(
     for topic in &request.v3_and_below_topics {
         lanes.push(lanes_of(caller, topic).await);
     }
-    let resolved: Result<Vec<v1::Lane>, _> = lanes.iter().flatten().map(|lane| lane.map(v1::Lane::from)).collect();
+    let resolved: Result<Vec<v1::Lane>, _> =
+        lanes.iter().flatten().map(|lane| lane.map(v1::Lane::from)).collect();
     let producer = Producer {
         transactional_id: &request.v3_and_below_transactional_id,
         id: request.v3_and_below_producer_id,
@@ -166,7 +168,8 @@ pub(crate) async fn add_offsets<C: Caller>(
     version: i16,
     request: AddOffsetsToTxnRequest,
 ) -> AddOffsetsToTxnResponse {
-    let (id, epoch, supports_fenced) = (request.producer_id, request.producer_epoch, version >= FENCED_MIN_VERSION);
+    let (id, epoch, supports_fenced) =
+        (request.producer_id, request.producer_epoch, version >= FENCED_MIN_VERSION);
     let producer = Producer { transactional_id: &request.transactional_id, id, epoch, supports_fenced };
     let added = match group_ids::name_of(&request.group_id) {
         Ok(_) => producer.send(session.caller(), Ask::Add(Add::default())).await,
@@ -181,7 +184,8 @@ pub(crate) async fn end_txn<C: Caller>(
     version: i16,
     request: EndTxnRequest,
 ) -> EndTxnResponse {
-    let (id, epoch, supports_fenced) = (request.producer_id, request.producer_epoch, version >= FENCED_MIN_VERSION);
+    let (id, epoch, supports_fenced) =
+        (request.producer_id, request.producer_epoch, version >= FENCED_MIN_VERSION);
     let producer = Producer { transactional_id: &request.transactional_id, id, epoch, supports_fenced };
     let result = producer.send(session.caller(), Ask::Commit(request.committed)).await;
     EndTxnResponse::default().with_error_code(error_code(&result))
@@ -193,6 +197,8 @@ pub(crate) async fn end_txn<C: Caller>(
 /// If the backend is unavailable.
 pub(crate) async fn pending_offset_lanes<C: Caller>(caller: &C, group: &str) -> Result<Vec<Lane>, ApiError> {
     let operation = Some(Ask::MovingGroup(group.to_owned()));
-    let response = caller.transact(v1::TransactionRequest { ask: operation, ..v1::TransactionRequest::default() }).await?;
+    let response = caller
+        .transact(v1::TransactionRequest { ask: operation, ..v1::TransactionRequest::default() })
+        .await?;
     response.moving.iter().map(|lane| Ok(Lane::try_from(lane)?)).collect()
 }

@@ -10,7 +10,9 @@ fn holds_permit_until_close_or_lower_limit() {
     let limiter = Arc::new(ConnectionLimiter::default());
     limiter.set_limit(2);
     let mut connections: [Vec<ConnectionPermit>; 3] = Default::default();
-    let admit_all = |connections: &mut [Vec<ConnectionPermit>; 3]| connections.each_mut().map(|permits| limiter.ensure_permit(permits));
+    let admit_all = |connections: &mut [Vec<ConnectionPermit>; 3]| {
+        connections.each_mut().map(|permits| limiter.ensure_permit(permits))
+    };
     assert_eq!(admit_all(&mut connections), [true, true, false]);
     assert_eq!((admit_all(&mut connections), limiter.open()), ([true, true, false], 2));
     limiter.set_limit(1);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use meridian_quota::{RateExceeded, RefillClock, RateCounter, RateShare};
+use meridian_quota::{RateCounter, RateExceeded, RateShare, RefillClock};
 
 const fn at(millis: u64) -> Duration {
     Duration::from_millis(millis)
@@ -43,7 +43,10 @@ fn later_usage_does_not_delay_waiter() {
 #[test]
 fn handles_zero_and_maximum_limits() {
     let (rate, clock) = single_node(0);
-    assert_eq!(clock.throttle(rate.mark(), at(1_000_000)), Some(RateExceeded { excess: 1, wait: Duration::MAX }));
+    assert_eq!(
+        clock.throttle(rate.mark(), at(1_000_000)),
+        Some(RateExceeded { excess: 1, wait: Duration::MAX })
+    );
     let (rate, clock) = single_node(u64::MAX);
     rate.consume(&clock, at(1_000_000), 1 << 40);
     assert_eq!(clock.throttle(rate.mark(), at(1_000_000)), None);
@@ -54,7 +57,10 @@ fn changing_share_preserves_debt() {
     let (rate, clock) = single_node(1000);
     rate.consume(&clock, at(0), 3000);
     let halved_clock = clock.with_share(RateShare::compute(1000, 2000.0, &[2000.0], 2), at(1000));
-    assert_eq!((halved_clock.debt(rate.mark(), at(1000)), halved_clock.debt(rate.mark(), at(3000))), (2000.0, 1000.0));
+    assert_eq!(
+        (halved_clock.debt(rate.mark(), at(1000)), halved_clock.debt(rate.mark(), at(3000))),
+        (2000.0, 1000.0)
+    );
 }
 
 #[test]

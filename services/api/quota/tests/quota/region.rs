@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use meridian_quota::{RefillClock, RateCounter, RateShare, REPORT_INTERVAL, REPORT_TTL};
+use meridian_quota::{REPORT_INTERVAL, REPORT_TTL, RateCounter, RateShare, RefillClock};
 use proptest::prelude::*;
 
 const LIMIT: u64 = 1_000_000;
@@ -22,8 +22,9 @@ struct Scenario {
 
 fn scenarios() -> impl Strategy<Value = Scenario> {
     let phases = prop::collection::vec((0..40u64).prop_map(|phase| phase * STEP_MS), 2..6);
-    (phases, 0..60u64, 7..50u64, prop_oneof![100..2000u64, 2000..100_000u64])
-        .prop_map(|(phases, delay_ms, loss_period, batch_size)| Scenario { phases, delay_ms, loss_period, batch_size })
+    (phases, 0..60u64, 7..50u64, prop_oneof![100..2000u64, 2000..100_000u64]).prop_map(
+        |(phases, delay_ms, loss_period, batch_size)| Scenario { phases, delay_ms, loss_period, batch_size },
+    )
 }
 
 struct Node {
@@ -52,10 +53,15 @@ impl Outcome {
 
 /// Runs a scenario. Given a node and a second, `load` returns the offered load as a multiple of the limit, and
 /// `is_dead` whether the node is down.
-fn run(scenario: &Scenario, load: impl Fn(usize, u64) -> f64, is_dead: impl Fn(usize, u64) -> bool) -> Outcome {
+fn run(
+    scenario: &Scenario,
+    load: impl Fn(usize, u64) -> f64,
+    is_dead: impl Fn(usize, u64) -> bool,
+) -> Outcome {
     let count = scenario.phases.len();
     let clock = RefillClock::new(RateShare::compute(LIMIT, 0.0, &[], count), Duration::ZERO);
-    let node = |_| Node { rate: RateCounter::default(), clock, peer_reports: vec![None; count], offered: 0.0 };
+    let node =
+        |_| Node { rate: RateCounter::default(), clock, peer_reports: vec![None; count], offered: 0.0 };
     let mut nodes: Vec<Node> = (0..count).map(node).collect();
     let mut outcome = Outcome { admitted: vec![vec![0; SECONDS as usize]; count], throttled: 0 };
     let (mut in_flight, mut reports_sent) = (Vec::<(u64, usize, usize, f64)>::new(), 0);
@@ -67,7 +73,11 @@ fn run(scenario: &Scenario, load: impl Fn(usize, u64) -> f64, is_dead: impl Fn(u
         for (index, node) in nodes.iter_mut().enumerate().filter(|(index, _)| !is_dead(*index, second)) {
             if millis % REPORT_INTERVAL.as_millis() as u64 == scenario.phases[index] {
                 let debt = node.clock.debt(node.rate.mark(), now);
-                let fresh = node.peer_reports.iter().flatten().filter(|(_, received_at)| now - *received_at < REPORT_TTL);
+                let fresh = node
+                    .peer_reports
+                    .iter()
+                    .flatten()
+                    .filter(|(_, received_at)| now - *received_at < REPORT_TTL);
                 let others: Vec<f64> = fresh.map(|(debt, _)| *debt).collect();
                 node.clock = node.clock.with_share(RateShare::compute(LIMIT, debt, &others, count), now);
                 for to in (0..count).filter(|to| *to != index) {
@@ -100,7 +110,9 @@ fn never_dead(_: usize, _: u64) -> bool {
 /// burst.
 fn assert_near_limit(outcome: &Outcome) -> Result<(), TestCaseError> {
     let total_seconds = SECONDS as usize;
-    for seconds in (4..=total_seconds - 10).map(|from| from..from + 10).chain(std::iter::once(0..total_seconds)) {
+    for seconds in
+        (4..=total_seconds - 10).map(|from| from..from + 10).chain(std::iter::once(0..total_seconds))
+    {
         let utilisation = outcome.utilisation(seconds.clone());
         prop_assert!((0.9..=1.1).contains(&utilisation), "{utilisation} of the limit in seconds {seconds:?}");
     }

@@ -68,7 +68,8 @@ fn render_table(table: &Table, statement: &Statement) -> String {
     let (span, quantity) =
         if numbered { (2, "<th scope=\"col\" class=\"figure\">Quantity</th>") } else { (1, "") };
     let row = |row: &Row| {
-        let steps: String = row.steps.iter().map(|step| format!("<small>{}</small>", Escaped(step))).collect();
+        let steps: String =
+            row.steps.iter().map(|step| format!("<small>{}</small>", Escaped(step))).collect();
         let mut cells = format!("<td>{}{steps}</td>", Escaped(&row.text));
         if numbered {
             let (number, quantity) = (Escaped(&row.number), Escaped(&row.quantity));

@@ -31,9 +31,11 @@ pub fn render(invoice: &v1::Invoice, format: Format) -> Option<InvoiceFile> {
     const CSV: &str = "text/csv; charset=utf-8";
     let (extension, media_type, bytes) = match format {
         Format::Unspecified => return None,
-        Format::Html => {
-            ("html", "text/html; charset=utf-8", html::write(&Statement::from_invoice(invoice).ok()?).into_bytes())
-        }
+        Format::Html => (
+            "html",
+            "text/html; charset=utf-8",
+            html::write(&Statement::from_invoice(invoice).ok()?).into_bytes(),
+        ),
         Format::Pdf => ("pdf", "application/pdf", pdf::write(&Statement::from_invoice(invoice).ok()?)),
         Format::Csv => ("csv", CSV, sheet::write(invoice).ok()?),
         Format::Focus => ("focus.csv", CSV, focus::write(invoice).ok()?),

@@ -144,7 +144,8 @@ impl PageWriter {
                 // Amounts are never wrapped, so shrink one that is too wide.
                 let text = self.printable(amount);
                 let width = |style: Style| style.width(text.chars());
-                let style = Style { size: style.size * ((RIGHT - AMOUNT_X) / width(style)).min(1.0), ..style };
+                let style =
+                    Style { size: style.size * ((RIGHT - AMOUNT_X) / width(style)).min(1.0), ..style };
                 draw_text(&mut self.page, &mut self.font, &text, RIGHT - width(style), self.y, style);
             }
         }
@@ -174,7 +175,8 @@ impl PageWriter {
             if self.ensure_space(3.0 * PLAIN.height() + steps.len().min(8) as f32 * SMALL.height()) {
                 self.print_heading(table, statement);
             }
-            let (left, right) = if number.is_empty() { (LEFT, AMOUNT_X - 8.0) } else { (TEXT_X, QUANTITY_X - 8.0) };
+            let (left, right) =
+                if number.is_empty() { (LEFT, AMOUNT_X - 8.0) } else { (TEXT_X, QUANTITY_X - 8.0) };
             self.print(
                 &[
                     (text, left, right, PLAIN),
@@ -206,8 +208,13 @@ fn draw_text(page: &mut Content, embedded: &mut EmbeddedFont, text: &str, x: f32
 }
 
 fn lay_out(statement: &Statement) -> (Vec<Content>, EmbeddedFont) {
-    let mut writer =
-        PageWriter { finished_pages: Vec::new(), page: Content::new(), y: TOP, has_escapes: false, font: EmbeddedFont::default() };
+    let mut writer = PageWriter {
+        finished_pages: Vec::new(),
+        page: Content::new(),
+        y: TOP,
+        has_escapes: false,
+        font: EmbeddedFont::default(),
+    };
     writer.print(&[(&statement.title, LEFT, RIGHT, TITLE)], "");
     writer.y -= 12.0;
     for (name, value) in &statement.details {

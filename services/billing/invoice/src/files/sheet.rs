@@ -35,7 +35,10 @@ fn csv_error(error: impl std::fmt::Display) -> ApiError {
 }
 
 impl Sheet {
-    pub(super) fn write_row<'a>(&mut self, cells: impl IntoIterator<Item = Cell<'a>>) -> Result<(), ApiError> {
+    pub(super) fn write_row<'a>(
+        &mut self,
+        cells: impl IntoIterator<Item = Cell<'a>>,
+    ) -> Result<(), ApiError> {
         let escape = |cell| match cell {
             Cell::Text(text)
                 if text.trim_start_matches(' ').starts_with(['=', '+', '-', '@', '\t', '\r', '\n']) =>
@@ -90,29 +93,33 @@ pub(super) fn write(invoice: &v1::Invoice) -> Result<Vec<u8>, ApiError> {
 
     let fixed_columns = "invoice,organisation,month,line,kind,description,meter,region,first_day,last_day,tenant,quantity,unit,counted,amount,currency";
     let labels: Vec<String> = keys.iter().map(|key| format!("label:{key}")).collect();
-    Sheet::build(invoice, fixed_columns.split(',').chain(labels.iter().map(String::as_str)), |sheet, entry| {
-        use Cell::{Number, Text};
-        let ShareEntry { wire_line: line, tenant, .. } = entry;
-        let kind = line.kind().as_str_name().trim_start_matches("KIND_").to_lowercase();
-        let cells = [
-            Text(&invoice.number),
-            Text(&invoice.organisation),
-            Text(&invoice.month),
-            Number(line.number.to_string()),
-            Text(&kind),
-            Text(&line.description),
-            Text(&line.meter),
-            Text(&line.region),
-            Text(&line.first_day),
-            Text(&line.last_day),
-            Text(&tenant.name),
-            Number(entry.quantity),
-            Text(&line.unit),
-            Number(entry.counted),
-            Number(entry.amount),
-            Text(&invoice.currency),
-        ];
-        let label = |key: &&str| Text(tenant.labels.get(*key).map_or("", String::as_str));
-        sheet.write_row(cells.into_iter().chain(keys.iter().map(label)))
-    })
+    Sheet::build(
+        invoice,
+        fixed_columns.split(',').chain(labels.iter().map(String::as_str)),
+        |sheet, entry| {
+            use Cell::{Number, Text};
+            let ShareEntry { wire_line: line, tenant, .. } = entry;
+            let kind = line.kind().as_str_name().trim_start_matches("KIND_").to_lowercase();
+            let cells = [
+                Text(&invoice.number),
+                Text(&invoice.organisation),
+                Text(&invoice.month),
+                Number(line.number.to_string()),
+                Text(&kind),
+                Text(&line.description),
+                Text(&line.meter),
+                Text(&line.region),
+                Text(&line.first_day),
+                Text(&line.last_day),
+                Text(&tenant.name),
+                Number(entry.quantity),
+                Text(&line.unit),
+                Number(entry.counted),
+                Number(entry.amount),
+                Text(&invoice.currency),
+            ];
+            let label = |key: &&str| Text(tenant.labels.get(*key).map_or("", String::as_str));
+            sheet.write_row(cells.into_iter().chain(keys.iter().map(label)))
+        },
+    )
 }

@@ -45,7 +45,8 @@ impl Statement {
             name if name.is_empty() || name == invoice.organisation => invoice.organisation.clone(),
             name => format!("{name} ({})", invoice.organisation),
         };
-        let seal_date = (invoice.sealed_at_ms > 0).then(|| Day::of(Timestamp(invoice.sealed_at_ms)).to_string());
+        let seal_date =
+            (invoice.sealed_at_ms > 0).then(|| Day::of(Timestamp(invoice.sealed_at_ms)).to_string());
         let details = [
             ("From", invoice.issuer.clone()),
             ("To", recipient),

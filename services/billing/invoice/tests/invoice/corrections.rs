@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use meridian_invoice::{check_billed, draft, check_sealable, unbilled_months, resolve_organisation_id};
+use meridian_invoice::{check_billed, check_sealable, draft, resolve_organisation_id, unbilled_months};
 use meridian_wire::v1::billing_fact::Fact;
 use meridian_wire::{Reason, v1};
 use proptest::prelude::*;
 
 use crate::harness::{
-    CENT_CARD, FULL_CARD, SEARCH, SHOP, US, TestCluster, busy_cluster, cents, lines, month, organisation, tenants, day_start,
+    CENT_CARD, FULL_CARD, SEARCH, SHOP, TestCluster, US, busy_cluster, cents, day_start, lines, month,
+    organisation, tenants,
 };
 
 #[test]
@@ -44,14 +45,18 @@ fn bills_late_usage_of_skipped_month_once_priced() {
     cluster.report(US, day_start("01-31"), 20, 25);
     assert_eq!(draft(&cluster.ledger, 1, month("03")).unwrap_err().reason, Reason::BadRateCard);
     cluster.put_card("list", CENT_CARD);
-    assert_eq!(check_sealable(&cluster.advance_to("05-01").ledger, 1, month("04")).unwrap_err().reason, Reason::MonthOpen);
+    assert_eq!(
+        check_sealable(&cluster.advance_to("05-01").ledger, 1, month("04")).unwrap_err().reason,
+        Reason::MonthOpen
+    );
     assert_eq!(lines(&cluster.seal(1, "03")), ["Adjustment for 2026-01: Requests 0.25"]);
     assert_eq!(lines(&cluster.draft(1, "04")), [""; 0]);
 }
 
 #[test]
 fn credit_notes_cannot_exceed_remaining_amount() {
-    let mut cluster = TestCluster::new(&format!("{CENT_CARD}[[credit]]\nname = \"gift\"\nfrom = 2026-01-01\namount = 1"));
+    let mut cluster =
+        TestCluster::new(&format!("{CENT_CARD}[[credit]]\nname = \"gift\"\nfrom = 2026-01-01\namount = 1"));
     cluster.advance_to("01-09").requests(SHOP, 200).requests(SEARCH, 100).publish(SHOP, 100);
     assert_eq!(cluster.advance_to("02-01").seal(1, "01").total, "3.00");
     let first = cluster.credit("INV-000001", 2, "1", "outage").unwrap();
@@ -92,8 +97,14 @@ fn credit_notes_cannot_exceed_remaining_amount() {
 #[test]
 fn unbilled_error_after_early_seal_suggests_working_steps() {
     let mut cluster = TestCluster::new(CENT_CARD);
-    let error_message = |cluster: &TestCluster, month_name| check_billed(&cluster.ledger, 1, month(month_name)).err().map(|error| error.message);
-    assert!(error_message(cluster.advance_to("01-09").requests(SHOP, 100), "01").unwrap().contains("seal 2026-01 (the current"));
+    let error_message = |cluster: &TestCluster, month_name| {
+        check_billed(&cluster.ledger, 1, month(month_name)).err().map(|error| error.message)
+    };
+    assert!(
+        error_message(cluster.advance_to("01-09").requests(SHOP, 100), "01")
+            .unwrap()
+            .contains("seal 2026-01 (the current")
+    );
     cluster.seal(1, "01");
     assert!(
         error_message(cluster.requests(SHOP, 7), "01")
@@ -115,7 +126,8 @@ fn name_resolves_to_deleted_organisation_for_its_months() {
     cluster.advance_to("01-09").add_fact(Fact::OrganisationDeleted(1));
     cluster.advance_to("02-01").put_organisation(organisation(2, "acme", "list", &[]));
     let month_name = |month_name: &str| {
-        let invoice_ref = v1::InvoiceRef { organisation: "acme".into(), month: month_name.into(), ..Default::default() };
+        let invoice_ref =
+            v1::InvoiceRef { organisation: "acme".into(), month: month_name.into(), ..Default::default() };
         resolve_organisation_id(&cluster.ledger, &invoice_ref, month("02"))
     };
     assert_eq!([month_name("2026-01"), month_name("")], [Some(1), Some(2)]);
@@ -126,7 +138,10 @@ fn billed_totals(invoices: &[v1::Invoice]) -> BTreeMap<(String, u32), (i64, i64)
     let mut sums: BTreeMap<_, (i64, i64)> = BTreeMap::new();
     for invoice in invoices {
         assert_eq!(invoice.lines.iter().map(|line| cents(&line.amount)).sum::<i64>(), cents(&invoice.total));
-        assert_eq!(invoice.tenants.iter().map(|tenant| cents(&tenant.amount)).sum::<i64>(), cents(&invoice.total));
+        assert_eq!(
+            invoice.tenants.iter().map(|tenant| cents(&tenant.amount)).sum::<i64>(),
+            cents(&invoice.total)
+        );
         for line in &invoice.lines {
             assert_eq!(
                 line.shares.iter().map(|share| cents(&share.amount)).sum::<i64>(),

@@ -1,13 +1,20 @@
 //! Tests cost breakdowns and budgets.
 
-use meridian_invoice::{cost, budget_status};
+use meridian_invoice::{budget_status, cost_report};
 use meridian_types::Timestamp;
 use meridian_wire::{ApiError, v1};
 
-use crate::harness::{CENT_CARD, EU, LAB, SEARCH, SHOP, TestCluster, busy_cluster, cents, month, organisation, day_start};
+use crate::harness::{
+    CENT_CARD, EU, LAB, SEARCH, SHOP, TestCluster, busy_cluster, cents, day_start, month, organisation,
+};
 
 fn query_cost(cluster: &TestCluster, month_name: &str, by: &str) -> Result<v1::GetCostResponse, ApiError> {
-    cost_report(&cluster.ledger, &v1::GetCostRequest { by: by.to_owned(), ..Default::default() }, month(month_name), &|_| true)
+    cost_report(
+        &cluster.ledger,
+        &v1::GetCostRequest { by: by.to_owned(), ..Default::default() },
+        month(month_name),
+        &|_| true,
+    )
 }
 
 fn format_rows(response: &v1::GetCostResponse) -> String {
@@ -126,7 +133,10 @@ fn separates_currencies_and_hides_other_organisations() {
         query_as_acme("", "").map(|response| (format_rows(&response), response.left_out)),
         Ok(("acme=0.11".to_owned(), vec![]))
     );
-    assert!(query_as_acme("", "secret").is_err() && !query_as_acme("x", "").unwrap_err().message.contains("hidden"));
+    assert!(
+        query_as_acme("", "secret").is_err()
+            && !query_as_acme("x", "").unwrap_err().message.contains("hidden")
+    );
 }
 
 #[test]

@@ -7,7 +7,9 @@ use meridian_wire::v1;
 use meridian_wire::v1::billing_fact::Fact;
 use proptest::prelude::*;
 
-use crate::harness::{CENT_CARD, SEARCH, SHOP, US, TestCluster, cents, lines, month, organisation, tenants, day_start};
+use crate::harness::{
+    CENT_CARD, SEARCH, SHOP, TestCluster, US, cents, day_start, lines, month, organisation, tenants,
+};
 
 /// A volume-priced card: 100 requests cost 5.00, and 101 cost 1.01.
 const VOLUME_CARD: &str = r#"
@@ -65,7 +67,10 @@ fn adjustment_does_not_repeat_credit_note_refund() {
 fn credit_note_does_not_repeat_adjustment_refund() {
     let mut cluster = TestCluster::new(VOLUME_CARD);
     cluster.advance_to("01-09").requests(SHOP, 100).advance_to("02-01").seal(1, "01");
-    assert_eq!(cluster.report(US, day_start("01-09"), 20, 1).advance_to("03-01").seal(1, "02").total, "-3.99");
+    assert_eq!(
+        cluster.report(US, day_start("01-09"), 20, 1).advance_to("03-01").seal(1, "02").total,
+        "-3.99"
+    );
     for line in [0, 1] {
         let error = cluster.credit("INV-000001", line, "1.02", "outage").unwrap_err();
         assert!(error.message.contains("1.01 USD that can still be credited"), "{error}");
@@ -102,11 +107,15 @@ fn run_steps(cluster: &mut TestCluster, steps: &[(u8, usize, u64)]) -> BTreeMap<
                     cluster.put_organisation(organisation(*id, &format!("o{id}"), "list", members));
                 }
             }
-            5 if index < organisations.len() => cluster.add_fact(Fact::OrganisationDeleted(organisations.remove(index).0)),
+            5 if index < organisations.len() => {
+                cluster.add_fact(Fact::OrganisationDeleted(organisations.remove(index).0))
+            }
             6 | 7 => {
                 for (id, _) in &organisations {
                     for period in ["01", "02", "03"] {
-                        if month(period).start() <= cluster.now && check_sealable(&cluster.ledger, *id, month(period)).is_ok() {
+                        if month(period).start() <= cluster.now
+                            && check_sealable(&cluster.ledger, *id, month(period)).is_ok()
+                        {
                             cluster.seal(*id, period);
                         }
                     }
@@ -115,7 +124,12 @@ fn run_steps(cluster: &mut TestCluster, steps: &[(u8, usize, u64)]) -> BTreeMap<
             // Many of these credit notes are rejected, which is fine.
             _ => {
                 let (line, amount) = (value as u32 % 2, ["", "0.50", "2"][value as usize % 3]);
-                _ = cluster.credit(&format!("INV-{:06}", 1 + selector % 3), line, amount, &selector.to_string());
+                _ = cluster.credit(
+                    &format!("INV-{:06}", 1 + selector % 3),
+                    line,
+                    amount,
+                    &selector.to_string(),
+                );
             }
         }
     }

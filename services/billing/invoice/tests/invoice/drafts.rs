@@ -1,6 +1,8 @@
 //! Tests which invoice and rate card apply to usage, and the order in which months are sealed.
 
-use meridian_invoice::{check_billed, draft, final_draft, find, check_sealable, replay, seal, unbilled_months};
+use meridian_invoice::{
+    check_billed, check_sealable, draft, final_draft, find, replay, seal, unbilled_months,
+};
 use meridian_wire::v1::billing_fact::Fact;
 use meridian_wire::{Reason, v1};
 
@@ -15,13 +17,21 @@ fn idle_month_costs_only_the_minimum() {
     let empty = TestCluster::new(CENT_CARD).draft(1, "01");
     assert_eq!((lines(&empty).len(), empty.total.as_str()), (0, "0.00"));
     let minimum_only = TestCluster::new(&with_minimum(CENT_CARD)).draft(1, "01");
-    assert_eq!((lines(&minimum_only), minimum_only.tenants[0].id), (vec!["Monthly minimum 5.00".to_owned()], 0));
+    assert_eq!(
+        (lines(&minimum_only), minimum_only.tenants[0].id),
+        (vec!["Monthly minimum 5.00".to_owned()], 0)
+    );
 }
 
 #[test]
 fn tenants_share_each_line_to_the_cent_and_carry_their_labels() {
     let mut cluster = TestCluster::new(&with_minimum(CENT_CARD));
-    cluster.advance_to("01-09").requests(SHOP, 100).requests(SEARCH, 150).publish(SEARCH, 50).requests(LAB, 999);
+    cluster
+        .advance_to("01-09")
+        .requests(SHOP, 100)
+        .requests(SEARCH, 150)
+        .publish(SEARCH, 50)
+        .requests(LAB, 999);
     let invoice = cluster.draft(1, "01");
     assert_eq!(lines(&invoice), ["Ingress 0.50", "Requests 2.50", "Monthly minimum 2.00"]);
     // The tenants share the 2.00 shortfall as one third and two thirds.
@@ -61,15 +71,21 @@ fn recreated_organisation_is_billed_separately() {
     cluster.advance_to("02-04").put_organisation(organisation(2, "acme", "list", &[SHOP]));
     cluster.requests(SHOP, 300);
     let lookup = |month_name: &str| {
-        let lookup =
-            v1::InvoiceRef { organisation: "acme".to_owned(), month: month_name.to_owned(), ..Default::default() };
+        let lookup = v1::InvoiceRef {
+            organisation: "acme".to_owned(),
+            month: month_name.to_owned(),
+            ..Default::default()
+        };
         find(&cluster.ledger, &lookup, month("02"))
     };
     assert_eq!(lookup("2026-01"), Ok(first));
     assert_eq!([lookup("").unwrap().total, cluster.draft(1, "02").total], ["3.00", "0.20"]);
     assert_eq!(check_sealable(&cluster.ledger, 2, month("02")), Ok(()));
     for (id, month_name) in [(2, "01"), (1, "03"), (3, "02")] {
-        assert_eq!(draft(&cluster.ledger, id, month(month_name)).unwrap_err().reason, Reason::BillingNotFound);
+        assert_eq!(
+            draft(&cluster.ledger, id, month(month_name)).unwrap_err().reason,
+            Reason::BillingNotFound
+        );
     }
     assert_eq!(lookup("February").unwrap_err().reason, Reason::InvalidArgument);
     assert_eq!(lookup("9999-12").unwrap_err().reason, Reason::InvalidArgument);
@@ -102,7 +118,10 @@ fn seals_months_in_order_and_skips_empty_ones() {
     assert!(error.reason == Reason::MonthOpen && error.message.contains("no invoice for 2026-02"), "{error}");
     cluster.seal(1, "02");
     for month_name in ["01", "02"] {
-        assert_eq!(check_sealable(&cluster.ledger, 1, month(month_name)).unwrap_err().reason, Reason::MonthSealed);
+        assert_eq!(
+            check_sealable(&cluster.ledger, 1, month(month_name)).unwrap_err().reason,
+            Reason::MonthSealed
+        );
     }
     assert_eq!(
         (check_sealable(&cluster.ledger, 1, month("04")), unbilled_months(&cluster.ledger, 1, month("04"))),
@@ -119,7 +138,9 @@ fn unpriced_day_blocks_sealing_its_month_and_the_next() {
         error.reason == Reason::BadRateCard && error.message.contains("2026-01-09, a day with requests"),
         "{error}"
     );
-    assert!(check_sealable(&cluster.ledger, 1, month("02")).unwrap_err().message.contains("has no period for"));
+    assert!(
+        check_sealable(&cluster.ledger, 1, month("02")).unwrap_err().message.contains("has no period for")
+    );
     assert_eq!(unbilled_months(&cluster.ledger, 1, month("03")), [month("01")]);
 }
 
@@ -142,11 +163,20 @@ fn a_final_invoice_bills_a_running_commitment_once() {
     let mut cluster = TestCluster::new(&format!("{CENT_CARD}{commitment}"));
     let first = cluster.advance_to("01-09").requests(SHOP, 100).advance_to("02-01").seal(1, "01");
     cluster.advance_to("02-09").requests(SHOP, 200);
-    let error_message = |cluster: &TestCluster| check_billed(&cluster.ledger, 1, month("02")).unwrap_err().message;
-    assert!(error_message(&cluster).contains("57.00 USD of commitment \"spring\""), "{}", error_message(&cluster));
+    let error_message =
+        |cluster: &TestCluster| check_billed(&cluster.ledger, 1, month("02")).unwrap_err().message;
+    assert!(
+        error_message(&cluster).contains("57.00 USD of commitment \"spring\""),
+        "{}",
+        error_message(&cluster)
+    );
     let mut not_final = cluster.clone();
     not_final.seal(1, "02");
-    assert!(error_message(&not_final).contains("--month 2026-03 --early --final"), "{}", error_message(&not_final));
+    assert!(
+        error_message(&not_final).contains("--month 2026-03 --early --final"),
+        "{}",
+        error_message(&not_final)
+    );
 
     let last = seal(final_draft(&cluster.ledger, 1, month("02")).unwrap(), cluster.now, true);
     let last = cluster.store_invoice(last);

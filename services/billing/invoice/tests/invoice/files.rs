@@ -25,7 +25,10 @@ fn render_text(invoice: &v1::Invoice, format: Format) -> String {
 }
 
 fn csv_rows(invoice: &v1::Invoice, format: Format) -> Vec<BTreeMap<String, String>> {
-    csv::Reader::from_reader(render_text(invoice, format).as_bytes()).deserialize().map(Result::unwrap).collect()
+    csv::Reader::from_reader(render_text(invoice, format).as_bytes())
+        .deserialize()
+        .map(Result::unwrap)
+        .collect()
 }
 
 #[test]
@@ -48,7 +51,9 @@ fn html_escapes_text_and_shows_cost_by_label() {
     assert!(!page.contains("<script") && !page.contains("src=") && !page.contains("href="));
     assert_eq!(page.matches("&lt;script&gt;&quot;&amp;&quot;, (Zoë) \\ € 東京").count(), 7);
     let position = |text| page.find(text).unwrap();
-    assert!(position("Cost by project") < position("Cost by cost-centre") && page.contains("<td>(none)</td>"));
+    assert!(
+        position("Cost by project") < position("Cost by cost-centre") && page.contains("<td>(none)</td>")
+    );
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! A simulated two-region cluster that only produces the frames of the `system/usage` stream.
 
-use meridian_invoice::{credit_note, draft, check_sealable, seal};
-use meridian_ledger::{LedgerEvent, Ledger};
+use meridian_invoice::{check_sealable, credit_note, draft, seal};
+use meridian_ledger::{Ledger, LedgerEvent};
 use meridian_rating::{Day, Month};
 use meridian_types::{Incarnation, Offset, Origin, RegionId, Timestamp};
 use meridian_wire::v1::billing_fact::Fact;
@@ -167,7 +167,8 @@ impl TestCluster {
     }
 
     pub fn put_card(&mut self, name: &str, text: &str) {
-        let version = *self.card_versions.entry(name.to_owned()).and_modify(|version| *version += 1).or_insert(1);
+        let version =
+            *self.card_versions.entry(name.to_owned()).and_modify(|version| *version += 1).or_insert(1);
         self.add_fact(Fact::RateCard(v1::RateCard {
             name: name.to_owned(),
             text: text.to_owned(),
@@ -315,10 +316,20 @@ pub fn cents(amount: &str) -> i64 {
 /// Bills two months with [`FULL_CARD`]. Returns the second invoice, which has an adjustment for the first month.
 pub fn busy_cluster() -> (TestCluster, v1::Invoice) {
     let mut cluster = TestCluster::new(FULL_CARD);
-    cluster.advance_to("01-05").requests(SHOP, 95).requests(SEARCH, 40).report(EU, day_start("01-05"), 21, 33);
+    cluster.advance_to("01-05").requests(SHOP, 95).requests(SEARCH, 40).report(
+        EU,
+        day_start("01-05"),
+        21,
+        33,
+    );
     cluster.advance_to("01-20").requests(SHOP, 50).publish(SEARCH, 1_234);
     cluster.advance_to("02-01").seal(1, "01");
-    cluster.advance_to("02-10").requests(SEARCH, 61).publish(SHOP, 777).report(EU, day_start("01-06"), 31, 17);
+    cluster.advance_to("02-10").requests(SEARCH, 61).publish(SHOP, 777).report(
+        EU,
+        day_start("01-06"),
+        31,
+        17,
+    );
     let invoice = cluster.advance_to("03-01").seal(1, "02");
     (cluster, invoice)
 }

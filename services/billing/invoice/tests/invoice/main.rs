@@ -2,9 +2,9 @@
 
 mod corrections;
 mod costs;
+mod double_billing;
 mod drafts;
 mod files;
-mod double_billing;
-mod verification;
-mod restored;
 mod harness;
+mod restored;
+mod verification;

@@ -27,7 +27,10 @@ fn restore(old: &TestCluster, id: u64, day: &str) -> TestCluster {
     let invoices = facts.invoices_of(id).iter().map(AsRef::as_ref);
     let opening_balance = opening_balance(facts.organisation(id).unwrap().newest(), invoices).unwrap();
     let mut new = new_cluster();
-    new.advance_to(day).put_organisation(v1::Organisation { opening_balance, ..organisation(2, "restored", "list", &[SHOP]) });
+    new.advance_to(day).put_organisation(v1::Organisation {
+        opening_balance,
+        ..organisation(2, "restored", "list", &[SHOP])
+    });
     new
 }
 
@@ -57,7 +60,8 @@ fn a_month_that_was_sealed_early_is_not_billed_twice() {
             cluster.advance_to("01-07").requests(SHOP, requests).advance_to("04-01");
             months.iter().map(|month| cents(&cluster.seal(id, month).total)).sum()
         };
-        let (restored, uninterrupted) = (remaining_total(&mut new, 2, &["01", "02", "03"]), remaining_total(&mut old, 1, &["02", "03"]));
+        let (restored, uninterrupted) =
+            (remaining_total(&mut new, 2, &["01", "02", "03"]), remaining_total(&mut old, 1, &["02", "03"]));
         assert_eq!(restored, uninterrupted, "final: {is_final}, requests: {requests}");
     }
 }

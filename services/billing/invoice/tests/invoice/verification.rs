@@ -4,7 +4,9 @@ use meridian_invoice::{LineExplainer, reconcile, replay, seal};
 use meridian_wire::v1::billing_fact::Fact;
 use meridian_wire::{Message as _, v1};
 
-use crate::harness::{CENT_CARD, LAB, SHOP, US, TestCluster, busy_cluster, lines, month, organisation, day_start};
+use crate::harness::{
+    CENT_CARD, LAB, SHOP, TestCluster, US, busy_cluster, day_start, lines, month, organisation,
+};
 
 fn replay_at_cut(cluster: &TestCluster, invoice: &v1::Invoice) -> v1::CheckInvoiceResponse {
     replay(&cluster.ledger_at_cut(invoice, &mut |_| {}), invoice)
@@ -67,7 +69,8 @@ fn replay_is_unaffected_by_later_changes() {
 fn replay_reports_differing_line() {
     let (cluster, mut invoice) = busy_cluster();
     invoice.lines[1].amount = "2.11".to_owned();
-    let expected = "line 2: sealed as Requests, 61 counted, 2.11, but recomputed as Requests, 61 counted, 2.10";
+    let expected =
+        "line 2: sealed as Requests, 61 counted, 2.11, but recomputed as Requests, 61 counted, 2.10";
     assert_eq!(
         replay_at_cut(&cluster, &invoice).differences,
         ["the digest does not match the invoice's contents", expected]
@@ -106,8 +109,9 @@ fn each_line_is_the_sum_of_its_frames() {
 
 #[test]
 fn explains_storage_of_month_sealed_early() {
-    let mut cluster =
-        TestCluster::new(&format!("{CENT_CARD}[[period.price]]\nmeter = \"storage\"\nunit = \"kB-month\"\nprice = 31"));
+    let mut cluster = TestCluster::new(&format!(
+        "{CENT_CARD}[[period.price]]\nmeter = \"storage\"\nunit = \"kB-month\"\nprice = 31"
+    ));
     cluster.advance_to("01-02").store(SHOP, 1_000, 1_000).advance_to("01-12").now.0 += 600_000;
     let january = cluster.store(SHOP, 1_000, 2_000).seal(1, "01");
     let february = cluster.advance_to("02-01").draft(1, "02");
@@ -120,7 +124,9 @@ fn explains_storage_of_month_sealed_early() {
     for (invoice, line) in [(&january, 2), (&february, 1)] {
         let response = explain(&cluster, invoice, line, 0, "");
         assert_eq!(response.counted, response.line.unwrap().counted);
-        assert!(response.frames.last().unwrap().source.contains("before its window was sealed") == (line == 1));
+        assert!(
+            response.frames.last().unwrap().source.contains("before its window was sealed") == (line == 1)
+        );
     }
     assert_eq!(replay_at_cut(&cluster, &january).differences, [""; 0]);
 }
@@ -132,7 +138,10 @@ fn usage_without_frames_gets_explanatory_row() {
     // The organisation acquires a day whose frames precede the cut.
     cluster.put_organisation(organisation(1, "acme", "list", &[SHOP, LAB]));
     let response = explain(&cluster, &cluster.draft(1, "02"), 1, 0, "");
-    assert!(response.counted == "100" && response.frames[0].source.contains("another organisation"), "{response:?}");
+    assert!(
+        response.counted == "100" && response.frames[0].source.contains("another organisation"),
+        "{response:?}"
+    );
 }
 
 fn reconcile_january(cluster: &TestCluster) -> (Vec<String>, Vec<(bool, String)>) {
@@ -150,11 +159,16 @@ fn reconciles_once_late_usage_is_billed() {
     cluster.advance_to("02-01").seal(1, "01");
     let (sums, differences) = reconcile_january(cluster.report(US, day_start("01-31"), 20, 5));
     assert_eq!(sums, ["requests 105 100"]);
-    assert!(matches!(&differences[..], [(false, message)] if message.contains("next invoice")), "{differences:?}");
+    assert!(
+        matches!(&differences[..], [(false, message)] if message.contains("next invoice")),
+        "{differences:?}"
+    );
 
     let mut deleted = cluster.clone();
     deleted.add_fact(Fact::OrganisationDeleted(1));
-    assert!(matches!(&reconcile_january(&deleted).1[..], [(false, message)] if message.contains("was deleted")));
+    assert!(
+        matches!(&reconcile_january(&deleted).1[..], [(false, message)] if message.contains("was deleted"))
+    );
     let mut moved = cluster.clone();
     moved.put_card("yen", &CENT_CARD.replace("USD", "JPY"));
     moved.put_organisation(organisation(1, "acme", "yen", &[SHOP]));
@@ -181,5 +195,7 @@ fn modified_invoice_raises_alarm() {
     cluster.advance_to("01-09").requests(SHOP, 100).advance_to("02-01");
     let sealed = seal(cluster.draft(1, "01"), cluster.now, false);
     cluster.store_invoice(v1::Invoice { total: "0.10".to_owned(), ..sealed });
-    assert!(matches!(&reconcile_january(&cluster).1[..], [(true, message)] if message.contains("INV-000001")));
+    assert!(
+        matches!(&reconcile_january(&cluster).1[..], [(true, message)] if message.contains("INV-000001"))
+    );
 }

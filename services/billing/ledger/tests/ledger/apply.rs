@@ -68,11 +68,18 @@ fn unfetched_bytes_are_not_transfer() {
 fn levels_are_split_at_midnight_and_end_with_their_stream() {
     let mut ledger = TestLedger::with_defaults();
     let (created, deleted) = (APRIL - 10 * SECOND, APRIL + DAY + 5 * SECOND);
-    ledger.write_at(US, created, [lifecycle_frame(1, created, false), readings(US, created, &[lane(1, 1, 3, 3)])]);
+    ledger.write_at(
+        US,
+        created,
+        [lifecycle_frame(1, created, false), readings(US, created, &[lane(1, 1, 3, 3)])],
+    );
     ledger.write_at(US, deleted, [lifecycle_frame(1, deleted, true), lifecycle_frame(1, created, false)]);
     ledger.write_at(US, deleted + HOUR, [readings(US, deleted + HOUR, &[lane(1, 2, 8, 8)])]);
     ledger.write_at(US, APRIL + 9 * DAY, []);
-    assert_eq!((ledger.daily_usage(US, Storage, MARCH)[30], ledger.month_total(US, Streams, MARCH)), (30, 10));
+    assert_eq!(
+        (ledger.daily_usage(US, Storage, MARCH)[30], ledger.month_total(US, Streams, MARCH)),
+        (30, 10)
+    );
     assert_eq!(ledger.daily_usage(US, Storage, APRIL)[..3], [3 * 86_400, 15, 0]);
     assert_eq!((ledger.month_total(US, Streams, APRIL), ledger.month_total(US, Ingress, APRIL)), (86_405, 5));
     assert_eq!(ledger.inner.stored_bytes(SHOP, US.region), 0);
@@ -105,7 +112,11 @@ fn late_usage_adjusts_its_day() {
     let mut ledger = TestLedger::with_defaults();
     ledger.write(US, [readings(US, MARCH, &[lane(1, 1, 10, 10)])]);
     let late = APRIL - HOUR;
-    ledger.write_at(US, APRIL + HOUR, [counts(1, late, &[row(1, 0, 9)]), readings(US, late, &[lane(1, 1, 10, 4)])]);
+    ledger.write_at(
+        US,
+        APRIL + HOUR,
+        [counts(1, late, &[row(1, 0, 9)]), readings(US, late, &[lane(1, 1, 10, 4)])],
+    );
     let expected = [
         (Egress, late, 9, "late"),
         (Storage, late, -6 * 3_600, "late"),
@@ -113,7 +124,8 @@ fn late_usage_adjusts_its_day() {
     ];
     assert_eq!(ledger.adjustments(), expected);
     assert_eq!(ledger.daily_usage(US, Egress, MARCH)[30], 9);
-    let adjustments = ledger.inner.usage(&Default::default(), month(MARCH), &|_, _| true).unwrap().adjustments;
+    let adjustments =
+        ledger.inner.usage(&Default::default(), month(MARCH), &|_, _| true).unwrap().adjustments;
     assert_eq!(
         (adjustments.len(), &*adjustments[0].counted, &*adjustments[0].tenant, adjustments[0].booked_ms),
         (2, "-21600", "shop", APRIL + HOUR)
@@ -154,7 +166,10 @@ fn records_usage_on_day_of_restart_after_outage() {
     let mut ledger = TestLedger::with_defaults();
     ledger.write(US, [readings(US, MARCH, &[lane(1, 1, 10, 10)])]);
     let restart_time = MARCH + 7 * DAY;
-    ledger.write(US, [readings(US, restart_time, &[lane(1, 2, 30, 30)]), seal(restart_time, restart_time + SECOND)]);
+    ledger.write(
+        US,
+        [readings(US, restart_time, &[lane(1, 2, 30, 30)]), seal(restart_time, restart_time + SECOND)],
+    );
     assert_eq!(ledger.daily_usage(US, Ingress, MARCH)[7], 20);
     assert_eq!(ledger.month_total(US, Storage, MARCH), 7 * 864_000 + 30);
     assert_eq!((ledger.adjustments(), ledger.differences()), (vec![], vec![]));
@@ -218,7 +233,8 @@ fn new_incarnation_continues_from_previous_lane() {
 fn ignores_zero_and_system_usage_and_handles_maximum() {
     let mut ledger = TestLedger::with_defaults();
     let system_row = v1::CountedRow { tenant: u32::MAX, ..row(1, 5, 5) };
-    ledger.write(US, [counts(1, MARCH, &[row(1, 0, 0), system_row]), readings(US, MARCH, &[lane(1, 0, 0, 0)])]);
+    ledger
+        .write(US, [counts(1, MARCH, &[row(1, 0, 0), system_row]), readings(US, MARCH, &[lane(1, 0, 0, 0)])]);
     assert_eq!((ledger.inner.tenants().len(), ledger.events.len()), (0, 0));
 
     let full = [1, 2].map(|stream| lane(stream, 1, u64::MAX, u64::MAX));
@@ -232,8 +248,9 @@ fn ignores_zero_and_system_usage_and_handles_maximum() {
 fn prunes_details_after_thirteen_months_but_keeps_days() {
     let mut ledger = TestLedger::with_defaults();
     ledger.write(US, [readings(US, MARCH, &[lane(1, 1, 10, 10)])]);
-    let has_stream =
-        |ledger: &TestLedger, at| ledger.inner.detailed_usage(SHOP, month(at)).iter().all(|row| row.stream.is_some());
+    let has_stream = |ledger: &TestLedger, at| {
+        ledger.inner.detailed_usage(SHOP, month(at)).iter().all(|row| row.stream.is_some())
+    };
     ledger.write_at(US, MARCH + 400 * DAY, []);
     assert!(has_stream(&ledger, MARCH));
     ledger.write_at(US, MARCH + 430 * DAY, []);

@@ -25,7 +25,10 @@ fn applies_facts_in_order_and_once() {
     ledger.write(US, frame(&all));
     ledger.write(US, frame(&all));
     let facts = ledger.inner.facts();
-    assert_eq!((facts.applied_through(), facts.tenant_name(SHOP), facts.invoices_of(4).len()), (3, Some("shop"), 1));
+    assert_eq!(
+        (facts.applied_through(), facts.tenant_name(SHOP), facts.invoices_of(4).len()),
+        (3, Some("shop"), 1)
+    );
     assert_eq!(ledger.events, [LedgerEvent::Invoice(facts.invoice("INV-000001").unwrap().clone())]);
 }
 

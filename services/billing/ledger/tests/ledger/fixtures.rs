@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use meridian_ledger::{LedgerEvent, Ledger};
+use meridian_ledger::{Ledger, LedgerEvent};
 use meridian_rating::{Counted, Day, Meter, Month};
 use meridian_types::{Origin, RegionId, TenantId, Timestamp};
 use meridian_wire::v1::billing_fact::Fact;
@@ -135,7 +135,8 @@ impl TestLedger {
         let mut ledger = Self::default();
         let metering = Fact::Metering(v1::Metering { since_ms: MARCH, window_ms: HOUR });
         let streams = [stream(1, SHOP.0, "orders", false), stream(2, SHOP.0, "clicks", false)];
-        ledger.add_facts(MARCH, [metering, region(US, "us"), region(EU, "eu"), tenant(SHOP.0, "shop", false)]);
+        ledger
+            .add_facts(MARCH, [metering, region(US, "us"), region(EU, "eu"), tenant(SHOP.0, "shop", false)]);
         ledger.add_facts(MARCH, streams);
         ledger.write(US, [seal(MARCH, MARCH)]);
         ledger.write(EU, [seal(MARCH, MARCH)]);
@@ -176,7 +177,9 @@ impl TestLedger {
 
     pub fn adjustments(&self) -> Vec<(Meter, u64, i128, &'static str)> {
         let adjusted = self.events.iter().filter_map(|event| match event {
-            LedgerEvent::Adjusted(adjustment) => Some((adjustment.meter, adjustment.window.0, adjustment.counted, adjustment.reason.as_str())),
+            LedgerEvent::Adjusted(adjustment) => {
+                Some((adjustment.meter, adjustment.window.0, adjustment.counted, adjustment.reason.as_str()))
+            }
             _ => None,
         });
         adjusted.collect()
@@ -199,8 +202,9 @@ impl TestLedger {
         for event in events {
             match event {
                 LedgerEvent::Added(item) => {
-                    *added.entry((item.frame.origin.region, item.tenant, item.meter, item.day)).or_default() +=
-                        item.counted;
+                    *added
+                        .entry((item.frame.origin.region, item.tenant, item.meter, item.day))
+                        .or_default() += item.counted;
                 }
                 LedgerEvent::Sealed(item) => {
                     assert!(ids.insert(item.id()), "{item:?} was told before");

@@ -1,12 +1,12 @@
 //! Integration tests that feed frames to the ledger and check the resulting usage and differences.
 
-mod producers;
-mod facts;
 mod apply;
-mod golden;
+mod facts;
 mod fixtures;
+mod golden;
+mod producers;
 mod properties;
 mod reconcile;
+mod sim_cluster;
 mod simulation;
 mod usage;
-mod sim_cluster;

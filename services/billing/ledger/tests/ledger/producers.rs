@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_ledger::{UsageWriter, UsageWriterView, Counts, Reader, Reporter};
+use meridian_ledger::{Counts, Reader, Reporter, UsageWriter, UsageWriterView};
 use meridian_rating::Meter;
 use meridian_types::{Boot, NodeId, Seq, ShardId, ShardNo, StreamId, Timestamp};
 use meridian_wire::v1::billing_fact::Fact;
@@ -51,9 +51,13 @@ fn blocked_reporter_keeps_all_counts_in_bounded_memory() {
     let mut reporter = Reporter::new(NodeId(1), Boot(1), &METERING);
     (0..200).for_each(|hour| reporter.add(Timestamp(MARCH + hour * HOUR + MINUTE), egress_counts(1)));
     let emitted = reports(reporter.final_reports(Timestamp(MARCH + 200 * HOUR)));
-    assert_eq!((emitted.len(), emitted.iter().map(|report| report.rows[0].egress_bytes).sum::<u64>()), (48, 200));
+    assert_eq!(
+        (emitted.len(), emitted.iter().map(|report| report.rows[0].egress_bytes).sum::<u64>()),
+        (48, 200)
+    );
     assert!(
-        emitted.iter()
+        emitted
+            .iter()
             .all(|report| report.last == (report.number == 48) && report.last == (report.through_ms > 0))
     );
 }
@@ -128,7 +132,8 @@ impl WriterFixture {
     }
 
     fn receive_reports(&mut self, nodes: &[u32], at: u64) {
-        let report_from = |&node| Frame::Counts(v1::NodeCounts { node, ..report(at / SECOND, at, &[row(1, 0, 1)]) });
+        let report_from =
+            |&node| Frame::Counts(v1::NodeCounts { node, ..report(at / SECOND, at, &[row(1, 0, 1)]) });
         self.ledger.write(US, nodes.iter().map(report_from));
     }
 
@@ -163,7 +168,8 @@ fn seals_window_after_all_reports_or_grace_period() {
     assert_eq!(fixture.run_until_idle(4 * MINUTE, end + HOUR + 4 * MINUTE), end);
     assert_eq!(fixture.run_until_idle(MINUTE, end + HOUR + 5 * MINUTE), end + HOUR);
     assert!(
-        fixture.ledger
+        fixture
+            .ledger
             .differences()
             .iter()
             .any(|difference| difference.node == 3 && difference.message.contains("has stopped reporting"))
@@ -190,7 +196,10 @@ fn writer_waits_for_other_nodes_after_long_outage() {
     fixture.run_until_idle(0, restart_time);
     fixture.receive_reports(&[2], restart_time + SECOND);
     assert_eq!(fixture.run_until_idle(SECOND, restart_time + SECOND), MARCH);
-    assert_eq!((fixture.ledger.daily_usage(US, Meter::Egress, MARCH)[7], fixture.ledger.adjustments()), (2, vec![]));
+    assert_eq!(
+        (fixture.ledger.daily_usage(US, Meter::Egress, MARCH)[7], fixture.ledger.adjustments()),
+        (2, vec![])
+    );
     assert_eq!(fixture.run_until_idle(5 * MINUTE, restart_time + 5 * MINUTE + SECOND), restart_time);
 }
 
@@ -200,8 +209,7 @@ fn writes_facts_once_and_meters_streams_from_region_start() {
     let streams = (1..=12_000).map(|id| (MARCH, stream(id, SHOP.0, &format!("stream-{id}"), false)));
     let later = [(MARCH + MINUTE, region(US, "us")), (MARCH + 2 * MINUTE, tenant(SHOP.0, "shop", true))];
     let all = [(MARCH, Fact::Metering(METERING))].into_iter().chain(streams).chain(later);
-    fixture.view.outbox =
-        all.zip(1..).map(|((at, kind), number)| Arc::new(fact(number, at, kind))).collect();
+    fixture.view.outbox = all.zip(1..).map(|((at, kind), number)| Arc::new(fact(number, at, kind))).collect();
     fixture.view.last_fact = 12_003;
     fixture.receive_reports(&[1, 2, 3], MARCH + 3 * MINUTE);
     fixture.run_until_idle(0, MARCH + 3 * MINUTE);

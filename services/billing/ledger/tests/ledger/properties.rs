@@ -33,35 +33,39 @@ fn any_frame() -> impl Strategy<Value = Vec<u8>> {
             ..row(stream, n[0], n[1])
         },
     );
-    let counts = ([any_number(), any_number()], [any_time(), any_time(), any_time()], any::<bool>(), vec(row, 0..3)).prop_map(
-        |(n, at, last, rows)| {
-            let principals = vec!["ann".to_owned()];
-            Frame::Counts(v1::NodeCounts {
-                boot: n[0],
-                window_ms: at[0],
-                through_ms: at[1],
-                last,
-                principals,
-                ..report(n[1], at[2], &rows)
+    let counts =
+        ([any_number(), any_number()], [any_time(), any_time(), any_time()], any::<bool>(), vec(row, 0..3))
+            .prop_map(|(n, at, last, rows)| {
+                let principals = vec!["ann".to_owned()];
+                Frame::Counts(v1::NodeCounts {
+                    boot: n[0],
+                    window_ms: at[0],
+                    through_ms: at[1],
+                    last,
+                    principals,
+                    ..report(n[1], at[2], &rows)
+                })
+            });
+    let lane = (0..3_u64, 0..2_u32, any::<bool>(), vec(any_number(), 5)).prop_map(
+        |(stream, partition, predates, n)| v1::LaneReading {
+            partition,
+            predates,
+            unfetched_from: n[3],
+            unfetched_to: n[4],
+            ..lane(stream, n[0], n[1], n[2])
+        },
+    );
+    let readings = (select(vec![US, EU]), any_number(), [any_time(), any_time()], vec(lane, 0..3)).prop_map(
+        |(origin, seq, at, lanes)| {
+            Frame::Readings(v1::ShardReadings {
+                seq,
+                through_ms: at[0],
+                ..shard_readings(origin, at[1], &lanes)
             })
         },
     );
-    let lane =
-        (0..3_u64, 0..2_u32, any::<bool>(), vec(any_number(), 5)).prop_map(|(stream, partition, predates, n)| {
-            v1::LaneReading {
-                partition,
-                predates,
-                unfetched_from: n[3],
-                unfetched_to: n[4],
-                ..lane(stream, n[0], n[1], n[2])
-            }
-        });
-    let readings = (select(vec![US, EU]), any_number(), [any_time(), any_time()], vec(lane, 0..3)).prop_map(
-        |(origin, seq, at, lanes)| {
-            Frame::Readings(v1::ShardReadings { seq, through_ms: at[0], ..shard_readings(origin, at[1], &lanes) })
-        },
-    );
-    let lives = (0..3_u64, any_time(), any::<bool>()).prop_map(|(stream, at, deleted)| lifecycle_frame(stream, at, deleted));
+    let lives = (0..3_u64, any_time(), any::<bool>())
+        .prop_map(|(stream, at, deleted)| lifecycle_frame(stream, at, deleted));
     let seals = (any_time(), any_time()).prop_map(|(through, present)| seal(through, present));
     let facts = (any_number(), any_time()).prop_map(|(number, at)| {
         Frame::Facts(v1::BillingFacts {

@@ -7,7 +7,9 @@ use crate::fixtures::*;
 
 /// Simulates 20 hours from 1 March. Region us counts and stores 100 bytes in each of the first six, and `inject` alters
 /// the sixth.
-fn run_hours(inject: impl FnOnce(&mut v1::NodeCounts, &mut v1::ShardReadings) -> Option<Frame>) -> TestLedger {
+fn run_hours(
+    inject: impl FnOnce(&mut v1::NodeCounts, &mut v1::ShardReadings) -> Option<Frame>,
+) -> TestLedger {
     run_busy_hours(6, 6, inject)
 }
 
@@ -16,12 +18,14 @@ fn run_busy_hours(
     fault_hour: u64,
     inject: impl FnOnce(&mut v1::NodeCounts, &mut v1::ShardReadings) -> Option<Frame>,
 ) -> TestLedger {
-    let (mut ledger, mut inject, mut bytes, mut next) = (TestLedger::with_defaults(), Some(inject), 0, (1, 1));
+    let (mut ledger, mut inject, mut bytes, mut next) =
+        (TestLedger::with_defaults(), Some(inject), 0, (1, 1));
     for hour in 1..=20 {
         let (at, new_bytes) = (MARCH + hour * HOUR, if hour <= busy_hours { 100 } else { 0 });
         let mut node_counts = v1::NodeCounts { boot: next.0, ..report(next.1, at, &[row(1, new_bytes, 0)]) };
         let mut scan = shard_readings(US, at, &[lane(1, hour.min(busy_hours), bytes + new_bytes, 0)]);
-        let extra_frame = inject.take_if(|_| hour == fault_hour).and_then(|inject| inject(&mut node_counts, &mut scan));
+        let extra_frame =
+            inject.take_if(|_| hour == fault_hour).and_then(|inject| inject(&mut node_counts, &mut scan));
         (bytes, next) = (scan.lanes[0].bytes, (node_counts.boot, node_counts.number + 1));
         ledger.write(US, [Frame::Counts(node_counts), Frame::Readings(scan)].into_iter().chain(extra_frame));
         ledger.write_at(US, at, []);
@@ -86,9 +90,13 @@ fn killed_node_is_reported_without_alarm() {
     });
     let differences = ledger.differences();
     assert_eq!((differences.len(), ledger.alarms()), (2, vec![]));
-    assert!(differences[0].message.contains("reports of a node are missing: the log contains 40 bytes"), "{differences:?}");
     assert!(
-        differences[1].node == 1 && differences[1].message.contains("boot 1 of node 1 ended without a final report"),
+        differences[0].message.contains("reports of a node are missing: the log contains 40 bytes"),
+        "{differences:?}"
+    );
+    assert!(
+        differences[1].node == 1
+            && differences[1].message.contains("boot 1 of node 1 ended without a final report"),
         "{differences:?}"
     );
 
@@ -139,9 +147,13 @@ fn missing_report_raises_alarm_until_it_arrives() {
 fn unreadable_frame_raises_alarm_with_offset() {
     let odd_window = Frame::Seal(v1::WindowSeal { window_length_ms: 7 * SECOND, ..Default::default() });
     let without_origin = Frame::Readings(v1::ShardReadings::default());
-    for value in
-        [vec![0xff; 9], vec![], encode_frame(counts(0, MARCH, &[])), encode_frame(odd_window), encode_frame(without_origin)]
-    {
+    for value in [
+        vec![0xff; 9],
+        vec![],
+        encode_frame(counts(0, MARCH, &[])),
+        encode_frame(odd_window),
+        encode_frame(without_origin),
+    ] {
         let mut ledger = TestLedger::with_defaults();
         ledger.write_value(EU, &value);
         let difference = single_difference(&ledger, "reports", "offset 1 ");

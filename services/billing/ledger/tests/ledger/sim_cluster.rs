@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_ledger::{Ledger, UsageWriter, UsageWriterView, Counts, Reader, Reporter};
+use meridian_ledger::{Counts, Ledger, Reader, Reporter, UsageWriter, UsageWriterView};
 use meridian_types::{
     Boot, Incarnation, NodeId, Offset, Origin, RegionId, Seq, ShardId, ShardNo, StreamId, TenantId, Timestamp,
 };
@@ -125,7 +125,12 @@ impl SimCluster {
         while cluster.second < BUSY_SECS + QUIET_SECS {
             for (id, created, deleted) in STREAMS {
                 if created == cluster.second || deleted == Some(cluster.second) {
-                    cluster.add_fact(stream(id, tenant_of(id).0, &format!("s{id}"), created != cluster.second));
+                    cluster.add_fact(stream(
+                        id,
+                        tenant_of(id).0,
+                        &format!("s{id}"),
+                        created != cluster.second,
+                    ));
                 }
             }
             if with_kills && cluster.second == restore_at {
@@ -172,7 +177,8 @@ impl SimCluster {
             node.unsent.retain(|frame| !is_from_boot(frame));
             node.sent.retain(|(_, frame)| !is_from_boot(frame));
         } else {
-            node.unsent.extend(node.reporter.final_reports(Timestamp(START_MS + self.second * SECOND + node.skew)));
+            node.unsent
+                .extend(node.reporter.final_reports(Timestamp(START_MS + self.second * SECOND + node.skew)));
         }
         (node.boot, node.up_at) = (Boot(node.boot.0 + 1), self.second + down_for);
         node.reporter = Reporter::new(node.id, node.boot, &METERING);
@@ -183,9 +189,8 @@ impl SimCluster {
         (0..3).for_each(|node| self.stop_node(0, node, 90, node == 0));
         let sim_region = &mut self.regions[0];
         for node in &mut sim_region.nodes {
-            node.unsent.extend(
-                node.sent.drain(..).filter(|(at, _)| at + 10 >= backup_time).map(|(_, frame)| frame),
-            );
+            node.unsent
+                .extend(node.sent.drain(..).filter(|(at, _)| at + 10 >= backup_time).map(|(_, frame)| frame));
         }
         for (origin, at, frame) in
             std::mem::take(&mut sim_region.log).frames.into_iter().filter(|(_, at, _)| *at < backup_time)
@@ -209,7 +214,8 @@ impl SimCluster {
                     (lane.end, lane.bytes) = (lane.end + 1, lane.bytes + bytes);
                     lane.kept_bytes = (lane.kept_bytes + bytes) / if self.rng.one_in(50) { 2 } else { 1 };
                 }
-                *self.egress.entry((sim_region.origin.region, node.id, node.boot)).or_default() += egress_bytes;
+                *self.egress.entry((sim_region.origin.region, node.id, node.boot)).or_default() +=
+                    egress_bytes;
                 counts = Some(Counts {
                     tenant: tenant_of(stream),
                     stream: Some(StreamId(stream)),

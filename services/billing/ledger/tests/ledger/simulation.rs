@@ -8,7 +8,7 @@ use meridian_types::{Boot, NodeId, RegionId, TenantId};
 use meridian_wire::v1::usage_frame::Frame;
 
 use crate::fixtures::*;
-use crate::sim_cluster::{START_MS, STREAMS, SimRegion, SimCluster, tenant_of};
+use crate::sim_cluster::{START_MS, STREAMS, SimCluster, SimRegion, tenant_of};
 
 fn build_ledger(cluster: &SimCluster) -> TestLedger {
     let mut ledger = TestLedger::default();
@@ -28,10 +28,9 @@ fn total_usage(ledger: &Ledger, region: RegionId, meter: Meter, tenants: &[u32],
 
 /// Returns the bytes appended to a tenant's local or mirrored lanes since metering began.
 fn lane_growth(sim_region: &SimRegion, tenant: u32, is_local: bool) -> u64 {
-    let lanes = sim_region
-        .lanes
-        .iter()
-        .filter(|((origin, _), lane)| lane.tenant == tenant && (origin.region == sim_region.origin.region) == is_local);
+    let lanes = sim_region.lanes.iter().filter(|((origin, _), lane)| {
+        lane.tenant == tenant && (origin.region == sim_region.origin.region) == is_local
+    });
     let growth = lanes.map(|((origin, stream), lane)| {
         let first_read = sim_region.log.frames.iter().find_map(|(_, _, frame)| match &frame.frame {
             Some(Frame::Readings(scan)) if scan.origin == Some((*origin).into()) => {
@@ -80,14 +79,21 @@ fn check_totals(seed: u64, cluster: &SimCluster) -> TestLedger {
                 lane_growth(sim_region, tenant, false),
                 "seed {seed}"
             );
-            let live_lanes = sim_region.lanes.values().filter(|lane| lane.tenant == tenant && lane.stream != 3);
+            let live_lanes =
+                sim_region.lanes.values().filter(|lane| lane.tenant == tenant && lane.stream != 3);
             let stored: u64 = live_lanes.map(|lane| lane.kept_bytes).sum();
             assert_eq!(inner.stored_bytes(TenantId(tenant), region), stored, "seed {seed}");
             let tenant_streams = STREAMS.iter().filter(|(stream, ..)| tenant_of(*stream).0 == tenant);
-            let stream_seconds: u64 = tenant_streams.map(|(_, created, _)| (APRIL - START_MS) / SECOND - created).sum();
-            assert_eq!(total_usage(inner, region, Meter::Streams, &[tenant], &[MARCH]), stream_seconds, "seed {seed}");
+            let stream_seconds: u64 =
+                tenant_streams.map(|(_, created, _)| (APRIL - START_MS) / SECOND - created).sum();
+            assert_eq!(
+                total_usage(inner, region, Meter::Streams, &[tenant], &[MARCH]),
+                stream_seconds,
+                "seed {seed}"
+            );
         }
-        let sent: u64 = cluster.egress.iter().filter(|(key, _)| key.0 == region).map(|(_, bytes)| bytes).sum();
+        let sent: u64 =
+            cluster.egress.iter().filter(|(key, _)| key.0 == region).map(|(_, bytes)| bytes).sum();
         assert_eq!(
             total_usage(inner, region, Meter::Egress, &[1, 2], &months),
             sent - unreported_egress(cluster, sim_region),
@@ -123,7 +129,8 @@ fn kills_and_a_restore_lose_only_what_killed_nodes_had_not_reported() {
         let ledger = check_totals(seed, &cluster);
         lost += cluster.regions.iter().map(|sim_region| unreported_egress(&cluster, sim_region)).sum::<u64>();
         reasons.extend(ledger.adjustments().into_iter().map(|(.., reason)| reason));
-        let differences = [MARCH, APRIL].map(|at| ledger.inner.reconciliation(month(at)).differences).concat();
+        let differences =
+            [MARCH, APRIL].map(|at| ledger.inner.reconciliation(month(at)).differences).concat();
         for (_, _, frame) in cluster.regions.iter().flat_map(|sim_region| &sim_region.log.frames) {
             let Some(Frame::Counts(report)) = &frame.frame else { continue };
             let boot = format!("boot {} of node {} ", report.boot, report.node);
@@ -146,11 +153,11 @@ fn ledger_is_independent_of_lane_interleaving() {
     for seed in 0..5 {
         let cluster = SimCluster::run(seed, true);
         let (expected, mut rng) = (build_ledger(&cluster), Rng(seed));
-        let mut lanes: Vec<_> = cluster.regions.iter().map(|sim_region| sim_region.log.events().into_iter()).collect();
+        let mut lanes: Vec<_> =
+            cluster.regions.iter().map(|sim_region| sim_region.log.events().into_iter()).collect();
         let mut ledger = Ledger::default();
         while lanes.iter().any(|lane| lane.len() > 0) {
-            for (origin, offset, value) in
-                lanes[rng.below(3) as usize].by_ref().take(rng.below(200) as usize)
+            for (origin, offset, value) in lanes[rng.below(3) as usize].by_ref().take(rng.below(200) as usize)
             {
                 (0..=rng.below(2)).for_each(|_| ledger.apply(origin, offset, &value).unwrap());
             }

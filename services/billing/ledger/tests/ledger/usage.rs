@@ -8,7 +8,10 @@ use meridian_wire::{Reason, v1};
 use crate::fixtures::*;
 
 fn group_by(dimensions: &str) -> v1::GetUsageRequest {
-    v1::GetUsageRequest { by: dimensions.split_whitespace().map(str::to_owned).collect(), ..Default::default() }
+    v1::GetUsageRequest {
+        by: dimensions.split_whitespace().map(str::to_owned).collect(),
+        ..Default::default()
+    }
 }
 
 /// Returns the rows that have `meter`, formatted as `KEY/KEY=COUNTED`.
@@ -32,7 +35,17 @@ fn rows(ledger: &TestLedger, request: &v1::GetUsageRequest, meter: &str) -> Vec<
 fn principal_shares_never_exceed_logged_ingress() {
     let mut ledger = TestLedger::with_defaults();
     let principal_row = |principal, stream, bytes| v1::CountedRow { principal, ..row(stream, bytes, 0) };
-    let counted = report(1, MARCH, &[principal_row(1, 1, 30), principal_row(2, 1, 50), principal_row(1, 2, 100), principal_row(2, 2, 200), principal_row(9, 1, 5)]);
+    let counted = report(
+        1,
+        MARCH,
+        &[
+            principal_row(1, 1, 30),
+            principal_row(2, 1, 50),
+            principal_row(1, 2, 100),
+            principal_row(2, 2, 200),
+            principal_row(9, 1, 5),
+        ],
+    );
     ledger.write(
         US,
         [Frame::Counts(v1::NodeCounts { principals: vec!["ann".into(), "bob".into()], ..counted })],
@@ -62,12 +75,21 @@ fn merges_deleted_and_recreated_tenant_by_name() {
         MARCH + DAY,
         [tenant(7, "shop", true), tenant(8, "shop", false), stream(3, 8, "orders", false)],
     );
-    ledger.write_at(EU, MARCH + DAY, [counts(1, MARCH + DAY, &[v1::CountedRow { tenant: 8, ..row(3, 0, 6) }])]);
+    ledger.write_at(
+        EU,
+        MARCH + DAY,
+        [counts(1, MARCH + DAY, &[v1::CountedRow { tenant: 8, ..row(3, 0, 6) }])],
+    );
     assert_eq!(rows(&ledger, &group_by("tenant stream"), "egress"), ["shop/orders=11"]);
     assert_eq!(rows(&ledger, &group_by("day region"), "egress"), ["2026-03-01/us=5", "2026-03-02/eu=6"]);
-    assert_eq!(visible_rows(&ledger, &group_by("tenant"), "egress", &|tenant, _| tenant == TenantId(8)), ["shop=6"]);
+    assert_eq!(
+        visible_rows(&ledger, &group_by("tenant"), "egress", &|tenant, _| tenant == TenantId(8)),
+        ["shop=6"]
+    );
     assert_eq!(rows(&ledger, &v1::GetUsageRequest { region: "eu".into(), ..group_by("") }, "egress"), ["=6"]);
-    assert!(rows(&ledger, &v1::GetUsageRequest { tenant: "other".into(), ..group_by("") }, "egress").is_empty());
+    assert!(
+        rows(&ledger, &v1::GetUsageRequest { tenant: "other".into(), ..group_by("") }, "egress").is_empty()
+    );
 }
 
 #[test]
@@ -75,7 +97,11 @@ fn partial_access_hides_streams_and_other_adjustments() {
     let mut ledger = TestLedger::with_defaults();
     ledger.add_facts(MARCH, [organisation(1, "acme", &[7])]);
     ledger.add_facts(MARCH + DAY, [organisation(1, "acme", &[]), organisation(2, "beta", &[7])]);
-    ledger.write_at(US, MARCH + DAY, [counts(1, MARCH, &[row(1, 0, 5)]), counts(2, MARCH + DAY, &[row(2, 0, 6)])]);
+    ledger.write_at(
+        US,
+        MARCH + DAY,
+        [counts(1, MARCH, &[row(1, 0, 5)]), counts(2, MARCH + DAY, &[row(2, 0, 6)])],
+    );
     assert_eq!(rows(&ledger, &group_by("organisation"), "egress"), ["acme=5", "beta=6"]);
     assert_eq!(rows(&ledger, &group_by("stream"), "egress"), ["shop/clicks=6", "shop/orders=5"]);
     assert_eq!(rows(&ledger, &group_by("organisation stream"), "egress"), ["acme/=5", "beta/=6"]);
@@ -111,8 +137,16 @@ fn paging_returns_each_row_once() {
 fn rejects_invalid_queries() {
     let token = v1::GetUsageRequest { page_token: "7".into(), ..group_by("tenant") };
     let daily = v1::GetUsageRequest { stream: "orders".into(), ..group_by("day") };
-    for request in [group_by("colour"), group_by("day stream"), group_by("principal day"), group_by("tenant tenant"), token, daily] {
-        let error = TestLedger::with_defaults().inner.usage(&request, month(MARCH), &|_, _| true).unwrap_err();
+    for request in [
+        group_by("colour"),
+        group_by("day stream"),
+        group_by("principal day"),
+        group_by("tenant tenant"),
+        token,
+        daily,
+    ] {
+        let error =
+            TestLedger::with_defaults().inner.usage(&request, month(MARCH), &|_, _| true).unwrap_err();
         assert_eq!(error.reason, Reason::InvalidArgument, "{request:?}");
     }
 }

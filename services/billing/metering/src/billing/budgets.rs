@@ -4,9 +4,9 @@ use meridian_metadata::catalog::BillingChange;
 use meridian_rating::{Decimal, parse_amount};
 use meridian_wire::{ApiError, v1};
 
-use super::requests::{MAX_PAGE_SIZE, invalid_page_token, required, invalid, paginate};
-use crate::billing::visibility::billing_view;
+use super::requests::{MAX_PAGE_SIZE, invalid, invalid_page_token, paginate, required};
 use crate::billing::state::Billing;
+use crate::billing::visibility::billing_view;
 
 /// Number of budgets evaluated per ledger read lock, which blocks ledger updates.
 const BUDGETS_PER_LOCK: usize = 100;
@@ -68,7 +68,8 @@ impl Billing {
         for chunk in budgets.chunks(BUDGETS_PER_LOCK) {
             let chunk = chunk.to_vec();
             let chunk_statuses = self.meter().with_fresh_ledger(move |ledger| {
-                chunk.iter()
+                chunk
+                    .iter()
                     .map(|(id, budget)| meridian_invoice::budget_status(ledger, *id, budget, now))
                     .collect::<Vec<_>>()
             });

@@ -61,7 +61,8 @@ fn count_differences(ledger: &Ledger, now: Timestamp) -> Vec<(CheckLabel, u64)> 
             *alarms.entry(difference.check).or_default() += 1;
         }
     }
-    let to_sample = |check: &str| (CheckLabel { check: check.to_owned() }, alarms.get(check).copied().unwrap_or(0));
+    let to_sample =
+        |check: &str| (CheckLabel { check: check.to_owned() }, alarms.get(check).copied().unwrap_or(0));
     CHECKS.map(to_sample).into()
 }
 
@@ -110,7 +111,11 @@ async fn compute_billing_gauges(billing: &Billing) -> Result<BillingGauges, ApiE
         });
         unpriced += count.await? as u64;
     }
-    Ok(BillingGauges { budgets: top_budgets(billing.budget_statuses(budgets).await?), unpriced: Some(unpriced), differences })
+    Ok(BillingGauges {
+        budgets: top_budgets(billing.budget_statuses(budgets).await?),
+        unpriced: Some(unpriced),
+        differences,
+    })
 }
 
 fn set_billing_gauges(billing: &Billing, gauges: BillingGauges) {

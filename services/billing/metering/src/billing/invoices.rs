@@ -5,14 +5,18 @@ use meridian_invoice::LineExplainer;
 use meridian_ledger::Ledger;
 use meridian_wire::{ApiError, Reason, v1};
 
-use super::requests::{MAX_PAGE_SIZE, invalid_page_token, required, invalid, paginate, parse_month};
+use super::requests::{MAX_PAGE_SIZE, invalid, invalid_page_token, paginate, parse_month, required};
 use super::visibility::BillingView;
-use crate::billing::visibility::billing_view;
 use crate::billing::state::Billing;
+use crate::billing::visibility::billing_view;
 use meridian_reads::local_replicas::run_blocking;
 
 /// Whether a sealed invoice or credit note matches the request's filters and is visible to the caller.
-fn matches_list_request(invoice: &v1::Invoice, request: &v1::ListInvoicesRequest, view: &BillingView) -> bool {
+fn matches_list_request(
+    invoice: &v1::Invoice,
+    request: &v1::ListInvoicesRequest,
+    view: &BillingView,
+) -> bool {
     let matches_filter = |filter: &str, value: &str| filter.is_empty() || filter == value;
     view.owns(invoice.organisation_id)
         && matches_filter(&request.organisation, &invoice.organisation)
@@ -65,15 +69,17 @@ impl Billing {
             self.metered_month(&view.state, &invoice_ref.month)?;
             current_month = self.metered_month(&view.state, "")?;
         }
-        let lookup =
-            self.meter().with_fresh_ledger(move |ledger| match meridian_invoice::find(ledger, &invoice_ref, current_month) {
+        let lookup = self.meter().with_fresh_ledger(move |ledger| {
+            match meridian_invoice::find(ledger, &invoice_ref, current_month) {
                 Ok(invoice) => view.owns(invoice.organisation_id).then(|| f(ledger, invoice)),
                 Err(error) if invoice_ref.number.is_empty() => {
-                    let organisation_id = meridian_invoice::resolve_organisation_id(ledger, &invoice_ref, current_month);
+                    let organisation_id =
+                        meridian_invoice::resolve_organisation_id(ledger, &invoice_ref, current_month);
                     organisation_id.is_none_or(|id| view.owns(id)).then_some(Err(error))
                 }
                 Err(error) => view.is_unrestricted().then_some(Err(error)),
-            });
+            }
+        });
         lookup.await?.unwrap_or_else(|| {
             // The caller may have been granted access in the meantime.
             self.gateway().authorize(&Resource::Cluster)?;
@@ -99,7 +105,8 @@ impl Billing {
                 invoice = meridian_invoice::final_draft(ledger, invoice.organisation_id, month)?;
             }
             let org_invoices = ledger.facts().invoices_of(invoice.organisation_id).iter();
-            let notes = org_invoices.filter(|note| !invoice.number.is_empty() && note.corrects == invoice.number);
+            let notes =
+                org_invoices.filter(|note| !invoice.number.is_empty() && note.corrects == invoice.number);
             let notes = notes.map(|note| meridian_invoice::summary(note)).collect();
             Ok((invoice, notes))
         });
@@ -157,7 +164,8 @@ impl Billing {
             Ok((LineExplainer::new(ledger, &invoice, &request)?, invoice.cut.unwrap_or_default()))
         });
         let (explanation, cut) = lookup.await?;
-        let (ledger, explanation) = self.meter().replay_ledger(cut, explanation, LineExplainer::on_ledger_entry).await?;
+        let (ledger, explanation) =
+            self.meter().replay_ledger(cut, explanation, LineExplainer::on_ledger_entry).await?;
         run_blocking(move || Ok(explanation.finish(&ledger))).await
     }
 }

@@ -4,15 +4,15 @@
 
 pub mod billing_service;
 mod budgets;
-mod rate_cards;
+pub mod gauges;
 mod invoices;
 mod organisations;
 pub mod proposals;
 pub(crate) mod quota_status;
 mod quotas;
+mod rate_cards;
 mod requests;
 mod sealing;
-mod visibility;
 pub mod state;
 mod usage;
-pub mod gauges;
+mod visibility;

@@ -4,9 +4,9 @@ use meridian_metadata::catalog::{BillingChange, check_organisation};
 use meridian_wire::{ApiError, v1};
 
 use super::proposals::retry_error;
-use super::requests::{MAX_PAGE_SIZE, required, paginate};
-use crate::billing::visibility::billing_view;
+use super::requests::{MAX_PAGE_SIZE, paginate, required};
 use crate::billing::state::Billing;
+use crate::billing::visibility::billing_view;
 
 impl Billing {
     pub(super) async fn put_organisation(
@@ -17,12 +17,14 @@ impl Billing {
         // The catalog also rejects an invalid organisation, but only after every node has logged the command.
         check_organisation(&organisation)?;
         let (name, expected_version) = (organisation.name.clone(), request.expected_version);
-        let outcome =
-            self.commit_billing_change(BillingChange::PutOrganisation(organisation), expected_version).await?;
+        let outcome = self
+            .commit_billing_change(BillingChange::PutOrganisation(organisation), expected_version)
+            .await?;
         let state = self.catalog().state();
         let row = state.billing().organisation(&name);
-        let row =
-            row.ok_or_else(|| retry_error(&format!("organisation {name} was deleted by a concurrent request")))?;
+        let row = row.ok_or_else(|| {
+            retry_error(&format!("organisation {name} was deleted by a concurrent request"))
+        })?;
         let organisation = Some(v1::Organisation::clone(&row.organisation));
         Ok(v1::PutOrganisationResponse { organisation, changed: outcome.changed })
     }
@@ -34,7 +36,8 @@ impl Billing {
         let view = billing_view(self)?;
         let rows = view.organisations(&request.page_token, &request.name);
         let rows = rows.map(|row| v1::Organisation::clone(&row.organisation));
-        let (organisations, next_page_token) = paginate(rows, (request.page_size, MAX_PAGE_SIZE), |row| row.name.clone());
+        let (organisations, next_page_token) =
+            paginate(rows, (request.page_size, MAX_PAGE_SIZE), |row| row.name.clone());
         Ok(v1::ListOrganisationsResponse { organisations, next_page_token })
     }
 

@@ -33,7 +33,9 @@ impl Billing {
         match self.gateway().commit_change(Change::billing(change, expected_version)).await? {
             Outcome::BillingChanged { changed, revision, first_number } => {
                 if self.catalog().state().revision() < revision {
-                    return Err(retry_error("the change was committed, but this node has not applied it yet"));
+                    return Err(retry_error(
+                        "the change was committed, but this node has not applied it yet",
+                    ));
                 }
                 Ok(BillingOutcome { changed, first_number })
             }
@@ -62,7 +64,9 @@ impl Billing {
         self.gateway().raise_feature_level(FeatureLevel::V0_3).await?;
         let restored = v1::CatalogInvoiceNumbers { invoices, credit_notes, organisation, opening_balance };
         let change = BillingChange::ContinueNumbers(restored);
-        Ok(v1::RestoreInvoiceNumbersResponse { changed: self.commit_billing_change(change, None).await?.changed })
+        Ok(v1::RestoreInvoiceNumbersResponse {
+            changed: self.commit_billing_change(change, None).await?.changed,
+        })
     }
 
     /// Commits a deletion, and returns `false` if the object did not exist. Below the billing feature level nothing

@@ -4,11 +4,11 @@ use meridian_access::PrincipalName;
 use meridian_metadata::catalog::{BillingChange, QuotaHolder};
 use meridian_wire::{ApiError, v1};
 
-use super::requests::{MAX_PAGE_SIZE, required, paginate};
+use super::requests::{MAX_PAGE_SIZE, paginate, required};
 use super::visibility::BillingView;
 use crate::billing::quota_status::quota_status;
-use crate::billing::visibility::billing_view;
 use crate::billing::state::Billing;
+use crate::billing::visibility::billing_view;
 
 /// Orders quotas by holder: tenants by name, then principals. Principal names always contain a colon, and tenant names
 /// never do.
@@ -24,7 +24,8 @@ fn holder_name(quota: &v1::Quota) -> &str {
 fn visible_quotas<'a>(view: &'a BillingView, holder_filter: Option<&QuotaHolder>) -> Vec<&'a v1::Quota> {
     let (state, billing) = (&view.state, view.state.billing());
     let tenant_quota = |id| billing.tenant_quota(id).filter(|_| view.can_view_or_owns_tenant(id));
-    let principal_quota = |name: &PrincipalName| billing.principal_quota(name).filter(|_| view.can_view_quota_of(name));
+    let principal_quota =
+        |name: &PrincipalName| billing.principal_quota(name).filter(|_| view.can_view_quota_of(name));
     let quotas: Vec<_> = match holder_filter {
         Some(QuotaHolder::Tenant(name)) => {
             state.tenant_by_name(name).and_then(|row| tenant_quota(row.id)).into_iter().collect()

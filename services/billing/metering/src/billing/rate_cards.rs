@@ -11,8 +11,8 @@ use meridian_wire::{ApiError, Reason, v1};
 use super::proposals::{retry_error, retry_on_conflict};
 use super::requests::{invalid, paginate, parse_month};
 use super::visibility::BillingView;
-use crate::billing::visibility::billing_view;
 use crate::billing::state::Billing;
+use crate::billing::visibility::billing_view;
 
 const MAX_CARDS_PER_PAGE: u32 = 50;
 
@@ -28,12 +28,14 @@ fn check_sealed_months(existing: &CardRow, new: &Card) -> Result<(), ApiError> {
     let name = &existing.card.name;
     let old = Card::parse(&existing.card.text).map_err(|error| card_error(Reason::Internal, name, error))?;
     let sealed_through = parse_month(&existing.sealed_through)?;
-    old.check_unchanged_through(new, sealed_through).map_err(|error| card_error(Reason::MonthSealed, name, error))
+    old.check_unchanged_through(new, sealed_through)
+        .map_err(|error| card_error(Reason::MonthSealed, name, error))
 }
 
 /// Rejects a price for an unknown region, because a misspelt name would leave the intended region free of charge.
 fn check_regions(name: &str, prices: &Card, regions: &[String]) -> Result<(), ApiError> {
-    let Some(unknown) = prices.regions().into_iter().find(|region| regions.iter().all(|candidate| candidate != region))
+    let Some(unknown) =
+        prices.regions().into_iter().find(|region| regions.iter().all(|candidate| candidate != region))
     else {
         return Ok(());
     };
@@ -72,16 +74,19 @@ impl Billing {
         existing.map_or(Ok(()), |existing| check_sealed_months(existing, prices))?;
         if dry_run {
             let unchanged = existing.filter(|existing| existing.card.text == card.text);
-            let next_version = || v1::RateCard { version: billing.next_card_version(&card.name), ..card.clone() };
-            let rate_card = Some(unchanged.map_or_else(next_version, |existing| v1::RateCard::clone(&existing.card)));
+            let next_version =
+                || v1::RateCard { version: billing.next_card_version(&card.name), ..card.clone() };
+            let rate_card =
+                Some(unchanged.map_or_else(next_version, |existing| v1::RateCard::clone(&existing.card)));
             return Ok(v1::PutRateCardResponse { rate_card, changed: unchanged.is_none() });
         }
         let change = BillingChange::PutRateCard(card.clone());
         let changed = self.commit_billing_change(change, Some(billing.terms_version())).await?.changed;
         let state = self.catalog().state();
         let row = state.billing().card(&card.name);
-        let row = row
-            .ok_or_else(|| retry_error(&format!("rate card {} was deleted by a concurrent request", card.name)))?;
+        let row = row.ok_or_else(|| {
+            retry_error(&format!("rate card {} was deleted by a concurrent request", card.name))
+        })?;
         Ok(v1::PutRateCardResponse { rate_card: Some(v1::RateCard::clone(&row.card)), changed })
     }
 
@@ -106,7 +111,8 @@ impl Billing {
         let rows = rows.take_while(|card| name.is_empty() || card.name == name);
         let rows = rows.filter(|card| view.is_unrestricted() || visible_cards.contains(card.name.as_str()));
         let rows = rows.map(|card| v1::RateCard::clone(card));
-        let (rate_cards, next_page_token) = paginate(rows, (page_size, MAX_CARDS_PER_PAGE), |card| card.name.clone());
+        let (rate_cards, next_page_token) =
+            paginate(rows, (page_size, MAX_CARDS_PER_PAGE), |card| card.name.clone());
         Ok(v1::ListRateCardsResponse { rate_cards, next_page_token })
     }
 
@@ -127,10 +133,14 @@ impl Billing {
                     && invoice.rate_card == name
                     && invoice.rate_card_version == version
             };
-            let is_visible = view.is_unrestricted() || ledger.facts().invoices().iter().map(AsRef::as_ref).any(uses_card);
+            let is_visible =
+                view.is_unrestricted() || ledger.facts().invoices().iter().map(AsRef::as_ref).any(uses_card);
             ledger.facts().card_version(&name, version).filter(|_| is_visible).map(|card| card.row.clone())
         });
-        Ok(v1::ListRateCardsResponse { rate_cards: lookup.await?.into_iter().collect(), ..Default::default() })
+        Ok(v1::ListRateCardsResponse {
+            rate_cards: lookup.await?.into_iter().collect(),
+            ..Default::default()
+        })
     }
 
     pub(super) async fn delete_rate_card(

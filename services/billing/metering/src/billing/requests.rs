@@ -31,7 +31,8 @@ pub(super) fn paginate<T: Message>(
     (requested_size, max_size): (u32, u32),
     token: impl Fn(&T) -> String,
 ) -> (Vec<T>, String) {
-    let mut capacity = PageBudget::new(if requested_size == 0 { max_size } else { requested_size.min(max_size) } as usize);
+    let mut capacity =
+        PageBudget::new(if requested_size == 0 { max_size } else { requested_size.min(max_size) } as usize);
     let mut page = Vec::new();
     for row in rows {
         if !capacity.try_reserve(&row) {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use meridian_ledger::Ledger;
 use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::catalog::{
-    MAX_BILLING_COMMAND_BYTES, BillingChange, Catalog, OrganisationRow, invoice_number,
+    BillingChange, Catalog, MAX_BILLING_COMMAND_BYTES, OrganisationRow, invoice_number,
 };
 use meridian_rating::{Day, Month};
 use meridian_types::Timestamp;
@@ -89,12 +89,24 @@ fn check_size(invoice: v1::Invoice) -> Result<v1::Invoice, ApiError> {
 
 impl SealRequest {
     /// Builds the next batch of invoices, starting at `first_organisation`.
-    fn build_batch(&self, state: &Catalog, ledger: &Ledger, first_organisation: &str, now: Timestamp) -> Result<SealBatch, ApiError> {
+    fn build_batch(
+        &self,
+        state: &Catalog,
+        ledger: &Ledger,
+        first_organisation: &str,
+        now: Timestamp,
+    ) -> Result<SealBatch, ApiError> {
         check_month_started(state, ledger, self.month)?;
         let month_ended = check_month_ended(state, ledger, self.month);
         let mut batch = SealBatch::default();
         if !self.organisation.is_empty() {
-            batch.add(ledger, state.billing().require_organisation(&self.organisation)?, self, &month_ended, now)?;
+            batch.add(
+                ledger,
+                state.billing().require_organisation(&self.organisation)?,
+                self,
+                &month_ended,
+                now,
+            )?;
             return Ok(batch);
         }
         if !self.early {
@@ -131,8 +143,11 @@ impl SealBatch {
         now: Timestamp,
     ) -> Result<usize, ApiError> {
         let id = row.organisation.id;
-        let (month, mut org_invoices) = (seal_request.month.to_string(), ledger.facts().invoices_of(id).iter());
-        if let Some(sealed) = org_invoices.find(|existing| existing.kind() == v1::invoice::Kind::Invoice && existing.month == month) {
+        let (month, mut org_invoices) =
+            (seal_request.month.to_string(), ledger.facts().invoices_of(id).iter());
+        if let Some(sealed) = org_invoices
+            .find(|existing| existing.kind() == v1::invoice::Kind::Invoice && existing.month == month)
+        {
             if seal_request.is_final && !sealed.is_final {
                 let message = format!(
                     "{month} is already sealed as {}, which is not a final invoice. To issue a final \
@@ -149,7 +164,8 @@ impl SealBatch {
             month_ended.clone()?;
         }
         meridian_invoice::check_sealable(ledger, id, seal_request.month)?;
-        let draft = if seal_request.is_final { meridian_invoice::final_draft } else { meridian_invoice::draft };
+        let draft =
+            if seal_request.is_final { meridian_invoice::final_draft } else { meridian_invoice::draft };
         let draft = draft(ledger, id, seal_request.month)?;
         let invoice = check_size(meridian_invoice::seal(draft, now, month_ended.is_err()))?;
         let bytes = invoice.encoded_len();
@@ -184,7 +200,9 @@ impl Billing {
         let seal_request = Arc::new(SealRequest { month, organisation, early, is_final });
         let (mut response, mut next) = (v1::SealInvoicesResponse::default(), Some(String::new()));
         while let Some(first_organisation) = next {
-            let batch = retry_on_conflict(|| self.seal_batch(seal_request.clone(), first_organisation.clone())).await?;
+            let batch =
+                retry_on_conflict(|| self.seal_batch(seal_request.clone(), first_organisation.clone()))
+                    .await?;
             response.sealed.extend(batch.invoices);
             response.sealed_before.extend(batch.already_sealed);
             response.left_out.extend(batch.skipped);
@@ -194,19 +212,28 @@ impl Billing {
     }
 
     /// Builds and commits one batch. The returned invoices are numbered summaries, ready for the response.
-    async fn seal_batch(&self, seal_request: Arc<SealRequest>, first_organisation: String) -> Result<SealBatch, ApiError> {
+    async fn seal_batch(
+        &self,
+        seal_request: Arc<SealRequest>,
+        first_organisation: String,
+    ) -> Result<SealBatch, ApiError> {
         let (state, now) = (self.catalog().state(), self.clock().now());
         let terms_version = state.billing().terms_version();
-        let mut batch =
-            self.meter().with_fresh_ledger(move |ledger| seal_request.build_batch(&state, ledger, &first_organisation, now)).await??;
+        let mut batch = self
+            .meter()
+            .with_fresh_ledger(move |ledger| {
+                seal_request.build_batch(&state, ledger, &first_organisation, now)
+            })
+            .await??;
         // All invoices come from one ledger read, so they share a cut.
         let Some(first) = batch.invoices.first() else { return Ok(batch) };
         self.meter().wait_for_cut_mirrored(first.cut.as_ref()).await?;
         let summaries = |invoice| v1::Invoice { cut: None, ..meridian_invoice::summary(invoice) };
         let summaries = batch.invoices.iter().map(summaries).collect();
         let invoices = std::mem::replace(&mut batch.invoices, summaries);
-        let outcome =
-            self.commit_billing_change(BillingChange::Seal(v1::CatalogInvoices { invoices }), Some(terms_version)).await?;
+        let outcome = self
+            .commit_billing_change(BillingChange::Seal(v1::CatalogInvoices { invoices }), Some(terms_version))
+            .await?;
         for (count, invoice) in (outcome.first_number..).zip(&mut batch.invoices) {
             invoice.number = invoice_number(invoice.kind(), count);
         }
@@ -233,8 +260,10 @@ impl Billing {
         if created {
             self.meter().wait_for_cut_mirrored(note.cut.as_ref()).await?;
             let change = BillingChange::Credit(note.clone());
-            note.number =
-                invoice_number(note.kind(), self.commit_billing_change(change, Some(terms_version)).await?.first_number);
+            note.number = invoice_number(
+                note.kind(),
+                self.commit_billing_change(change, Some(terms_version)).await?.first_number,
+            );
         }
         Ok(v1::CreateCreditNoteResponse { credit_note: Some(note), created })
     }

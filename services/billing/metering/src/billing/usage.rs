@@ -9,8 +9,8 @@ use meridian_types::Timestamp;
 use meridian_wire::{ApiError, v1};
 
 use crate::billing::requests::{invalid, parse_month};
-use crate::billing::visibility::billing_view;
 use crate::billing::state::Billing;
+use crate::billing::visibility::billing_view;
 use crate::usage::writing::not_metered;
 
 /// Returns the regions that seal usage windows. A region without nodes seals none and has no usage.
@@ -54,7 +54,9 @@ impl Billing {
             )));
         }
         if month < first_month {
-            return Err(invalid(format!("usage was not metered in {month}: metering started in {first_month}")));
+            return Err(invalid(format!(
+                "usage was not metered in {month}: metering started in {first_month}"
+            )));
         }
         Ok(month)
     }
@@ -64,7 +66,8 @@ impl Billing {
         request: v1::StartMeteringRequest,
     ) -> Result<v1::StartMeteringResponse, ApiError> {
         let window_ms = if request.window_ms == 0 { HOUR_MS } else { request.window_ms };
-        let started = self.commit_billing_change(BillingChange::StartMetering(window_ms), None).await?.changed;
+        let started =
+            self.commit_billing_change(BillingChange::StartMetering(window_ms), None).await?.changed;
         Ok(v1::StartMeteringResponse {
             metering: self.catalog().state().billing().metering().copied(),
             started,
@@ -93,8 +96,8 @@ impl Billing {
         let month = self.metered_month(&view.state, &request.month)?;
         let usage = move |ledger: &Ledger| {
             let owns = |tenant, day| ledger.facts().owner(tenant, day).is_some_and(|id| view.owns(id));
-            let usage =
-                ledger.usage(&request, month, &|tenant, day| view.can_view_tenant(tenant) || owns(tenant, day))?;
+            let usage = ledger
+                .usage(&request, month, &|tenant, day| view.can_view_tenant(tenant) || owns(tenant, day))?;
             // Override the ledger's value, which would wait for regions that no longer have nodes.
             let sealed_through = metered_regions(&view.state).map(|region| ledger.watermark(region.id).0);
             Ok(v1::GetUsageResponse { sealed_through_ms: sealed_through.min().unwrap_or_default(), ..usage })
@@ -112,7 +115,9 @@ impl Billing {
         }
         let month = self.metered_month(&view.state, &request.month)?;
         self.meter()
-            .with_fresh_ledger(move |ledger| meridian_invoice::cost_report(ledger, &request, month, &|id| view.owns(id)))
+            .with_fresh_ledger(move |ledger| {
+                meridian_invoice::cost_report(ledger, &request, month, &|id| view.owns(id))
+            })
             .await?
     }
 

@@ -36,12 +36,22 @@ struct Restriction {
 pub(super) fn billing_view(billing: &Billing) -> Result<BillingView, ApiError> {
     billing.check_readable()?;
     let state = billing.catalog().state();
-    let has_permission = |principal, permission| state.access().authorize(principal, permission, &Resource::Cluster).is_ok();
-    let restriction = billing.gateway().principal().filter(|principal| !has_permission(principal, Permission::ManageBilling)).map(|principal| {
-        let owned_organisations = state.billing().organisations().filter(|row| row.is_owned_by(principal));
-        let owned_organisations = owned_organisations.map(|row| row.organisation.id).collect();
-        Restriction { principal: principal.clone(), owned_organisations, can_view_all_tenants: has_permission(principal, Permission::View) }
-    });
+    let has_permission =
+        |principal, permission| state.access().authorize(principal, permission, &Resource::Cluster).is_ok();
+    let restriction = billing
+        .gateway()
+        .principal()
+        .filter(|principal| !has_permission(principal, Permission::ManageBilling))
+        .map(|principal| {
+            let owned_organisations =
+                state.billing().organisations().filter(|row| row.is_owned_by(principal));
+            let owned_organisations = owned_organisations.map(|row| row.organisation.id).collect();
+            Restriction {
+                principal: principal.clone(),
+                owned_organisations,
+                can_view_all_tenants: has_permission(principal, Permission::View),
+            }
+        });
     Ok(BillingView { state, restriction })
 }
 
@@ -52,7 +62,9 @@ impl BillingView {
 
     /// Whether the caller can see all data of the organisation.
     pub fn owns(&self, organisation: u64) -> bool {
-        self.restriction.as_ref().is_none_or(|restriction| restriction.owned_organisations.contains(&organisation))
+        self.restriction
+            .as_ref()
+            .is_none_or(|restriction| restriction.owned_organisations.contains(&organisation))
     }
 
     /// Returns the visible organisations from `start_name` on, or only the one called `name_filter` if that is not
@@ -69,7 +81,11 @@ impl BillingView {
 
     /// Whether the caller may view the tenant, regardless of its organisation.
     pub fn can_view_tenant(&self, tenant: TenantId) -> bool {
-        let Some(restriction) = self.restriction.as_ref().filter(|restriction| !restriction.can_view_all_tenants) else { return true };
+        let Some(restriction) =
+            self.restriction.as_ref().filter(|restriction| !restriction.can_view_all_tenants)
+        else {
+            return true;
+        };
         self.state.tenant(tenant).is_some_and(|row| {
             let tenant = Resource::Tenant(row.name.clone());
             self.state.access().authorize(&restriction.principal, Permission::View, &tenant).is_ok()

@@ -11,8 +11,8 @@ use meridian_ledger::{Counts, Reporter};
 use tokio::sync::{Mutex, Notify, oneshot};
 use tokio_util::sync::CancellationToken;
 
-use crate::usage::pending_reports::PendingReports;
 use crate::usage::meter::UsageMeter;
+use crate::usage::pending_reports::PendingReports;
 use crate::usage::writing::{MeteringContext, encode_frames};
 use meridian_gateway::gateway::usage_counters::UsageRow;
 use meridian_reads::node_info::NodeInfo;
@@ -42,7 +42,11 @@ impl UsageMeter {
         });
         let mut pending = PendingReports::decode(Bytes::from(saved));
         let mut saved_count = pending.count();
-        let reporter = Arc::new(Mutex::new(Reporter::new(self.local_node().node, self.local_node().boot, &metered.metering)));
+        let reporter = Arc::new(Mutex::new(Reporter::new(
+            self.local_node().node,
+            self.local_node().boot,
+            &metered.metering,
+        )));
         let collected = Notify::new();
         let collecting = async {
             loop {
@@ -77,7 +81,12 @@ impl UsageMeter {
         self.ledger_state().final_report_stored.cancel();
     }
 
-    async fn send_final_report(&self, metered: &MeteringContext, reporter: &Arc<Mutex<Reporter>>, mut pending: PendingReports) {
+    async fn send_final_report(
+        &self,
+        metered: &MeteringContext,
+        reporter: &Arc<Mutex<Reporter>>,
+        mut pending: PendingReports,
+    ) {
         self.collect_counters(reporter).await;
         pending.add(encode_frames(reporter.lock().await.final_reports(self.clock().now())));
         let home = self.host().local_origin();

@@ -12,9 +12,9 @@ use tokio::sync::RwLock;
 use tokio::time::Instant;
 
 use crate::usage::ledger_state::LedgerSync;
-use crate::usage::replay::out_of_order_error;
 use crate::usage::meter::UsageMeter;
-use crate::usage::writing::{RETRY_INTERVAL, MeteringContext, not_metered};
+use crate::usage::replay::out_of_order_error;
+use crate::usage::writing::{MeteringContext, RETRY_INTERVAL, not_metered};
 use meridian_reads::local_replicas::run_blocking;
 
 /// How long a caller waits for the ledger. Long enough to outlast an election.
@@ -97,9 +97,15 @@ impl UsageMeter {
                 None => self.rebuild_ledger(metered).await,
             };
             let ledger = usage_state.ledger.read().await;
-            let (last_fact, watermark) = (ledger.facts().applied_through(), ledger.watermark(self.host().local_origin().region));
+            let (last_fact, watermark) =
+                (ledger.facts().applied_through(), ledger.watermark(self.host().local_origin().region));
             drop(ledger);
-            usage_state.last_sync.send_replace(LedgerSync { request_count: request_id, last_fact, watermark, read_errors: errors });
+            usage_state.last_sync.send_replace(LedgerSync {
+                request_count: request_id,
+                last_fact,
+                watermark,
+                read_errors: errors,
+            });
             let _ = tokio::time::timeout(BACKGROUND_REFRESH_INTERVAL, request_rx.changed()).await;
         }
     }
@@ -157,8 +163,9 @@ impl UsageMeter {
                 // Frames written during this pass are left for the next one.
                 (next, until) = (chunk.next, until.min(chunk.end));
                 let mut ledger = ledger.clone().write_owned().await;
-                let fold =
-                    move || Ok(chunk.apply_all(|origin, offset, value| ledger.apply(origin, offset, value).is_ok()));
+                let fold = move || {
+                    Ok(chunk.apply_all(|origin, offset, value| ledger.apply(origin, offset, value).is_ok()))
+                };
                 if !run_blocking(fold).await?? {
                     return Ok(false);
                 }

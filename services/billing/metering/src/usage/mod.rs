@@ -4,13 +4,13 @@
 //! Frames come from the gateway's counters, the lane index and the catalog's billing facts. Metering never blocks a
 //! publisher or reader and never decides prices. Frames that cannot be written now wait.
 
-pub mod ledger_state;
-mod ledger;
-mod usage_writer;
 mod counter_reports;
-mod replay;
-mod pending_reports;
+mod ledger;
+pub mod ledger_state;
 pub mod meter;
+mod pending_reports;
 mod readings;
+mod replay;
 pub mod tasks;
+mod usage_writer;
 pub(crate) mod writing;

@@ -117,7 +117,11 @@ mod tests {
         let saved = Bytes::from(pending.encode());
         assert_eq!(PendingReports::decode(saved.clone()).next_batch(), ["two", "three"]);
         for cut in 0..saved.len() {
-            assert_eq!(PendingReports::decode(saved.slice(..cut)).unsent_count(), usize::from(cut >= 7), "{cut}");
+            assert_eq!(
+                PendingReports::decode(saved.slice(..cut)).unsent_count(),
+                usize::from(cut >= 7),
+                "{cut}"
+            );
         }
     }
 

@@ -35,7 +35,12 @@ type LaneRows = Vec<(Lane, LaneState)>;
 
 impl LedShard {
     /// Returns the lanes that changed since the last scan, or `None` if all must be reported.
-    fn changed_lanes(&mut self, shard: ShardId, index: &IndexReader, catalog: &Catalog) -> Option<BTreeSet<Lane>> {
+    fn changed_lanes(
+        &mut self,
+        shard: ShardId,
+        index: &IndexReader,
+        catalog: &Catalog,
+    ) -> Option<BTreeSet<Lane>> {
         // Take the changes first, so that a lane that changes during a full scan is reported again.
         let mut changed = index.changes().take(shard)?;
         if self.last_scan_fact? != catalog.billing().last_fact() {
@@ -108,8 +113,9 @@ fn scan_shards(
             Err(error) => tracing::debug!(%error, "failed to meter lanes"),
         }
     }
-    let frames =
-        lanes.into_iter().filter_map(|(id, rows)| Some(led.get_mut(&id)?.build_readings(rows, index, catalog, now)));
+    let frames = lanes
+        .into_iter()
+        .filter_map(|(id, rows)| Some(led.get_mut(&id)?.build_readings(rows, index, catalog, now)));
     frames.flatten().collect()
 }
 
@@ -137,7 +143,8 @@ impl UsageMeter {
             if is_last || led.values().any(|shard| shard.reader.is_due(now)) {
                 let (index, catalog) = (self.host().reader(), self.catalog().state());
                 let scan = tokio::task::spawn_blocking(move || {
-                    let frames: Vec<Bytes> = encode_frames(scan_shards(&mut led, &index, &catalog, now, is_last)).collect();
+                    let frames: Vec<Bytes> =
+                        encode_frames(scan_shards(&mut led, &index, &catalog, now, is_last)).collect();
                     (led, frames)
                 });
                 // A join error means that the node is shutting down.
@@ -166,13 +173,14 @@ impl UsageMeter {
         for handle in self.host().all() {
             let (id, progress) = (handle.id, handle.progress());
             let Some(epoch) = progress.leader_epoch.filter(|_| progress.ready) else { continue };
-            let shard = previous.remove(&id).filter(|shard| shard.epoch == epoch).unwrap_or_else(|| LedShard {
-                epoch,
-                applied: Seq::ZERO,
-                reader: Reader::new(self.local_node().node, id, &metered.metering),
-                last_scan_fact: None,
-                non_empty_lanes: BTreeSet::new(),
-            });
+            let shard =
+                previous.remove(&id).filter(|shard| shard.epoch == epoch).unwrap_or_else(|| LedShard {
+                    epoch,
+                    applied: Seq::ZERO,
+                    reader: Reader::new(self.local_node().node, id, &metered.metering),
+                    last_scan_fact: None,
+                    non_empty_lanes: BTreeSet::new(),
+                });
             led.insert(id, LedShard { applied: progress.applied, ..shard });
         }
         let index = self.host().reader();

@@ -1,15 +1,15 @@
 //! Reads lanes of the usage stream into a ledger in chunks, from any node of the region that has them.
 
 use meridian_batch::{Limits, decode};
-use meridian_ledger::{LedgerEvent, Ledger};
+use meridian_ledger::{Ledger, LedgerEvent};
 use meridian_types::{Lane, Offset, Origin};
 use meridian_wire::{ApiError, Reason, v1};
 
 use crate::usage::meter::UsageMeter;
-use crate::usage::writing::{RETRY_INTERVAL, MeteringContext, not_metered};
-use meridian_reads::routed_read::read_in_region;
+use crate::usage::writing::{MeteringContext, RETRY_INTERVAL, not_metered};
 use meridian_reads::lane_read::{LaneBatch, damaged};
 use meridian_reads::local_replicas::run_blocking;
+use meridian_reads::routed_read::read_in_region;
 
 /// Bytes read from a lane at a time.
 const CHUNK_BYTES: usize = 1 << 20;

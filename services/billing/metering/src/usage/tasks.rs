@@ -24,7 +24,8 @@ impl UsageMeter {
                 return;
             }
         };
-        let (saved_reports_sent, (readings_tx, last_readings)) = (CancellationToken::new(), oneshot::channel());
+        let (saved_reports_sent, (readings_tx, last_readings)) =
+            (CancellationToken::new(), oneshot::channel());
         // Boxed, so that a node without metering does not allocate these futures.
         tokio::join!(
             Box::pin(self.run_counter_reports(&metered, &saved_reports_sent, last_readings)),
@@ -41,7 +42,10 @@ impl UsageMeter {
             return;
         }
         self.ledger_state().final_report_due.cancel();
-        if tokio::time::timeout(FINISH_TIMEOUT, self.ledger_state().final_report_stored.cancelled()).await.is_err() {
+        if tokio::time::timeout(FINISH_TIMEOUT, self.ledger_state().final_report_stored.cancelled())
+            .await
+            .is_err()
+        {
             tracing::warn!("timed out writing or saving the final usage report");
         }
     }

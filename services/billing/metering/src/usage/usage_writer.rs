@@ -14,7 +14,7 @@ use meridian_wire::ApiError;
 use tokio::time::Instant;
 
 use crate::usage::meter::UsageMeter;
-use crate::usage::writing::{RETRY_INTERVAL, MeteringContext, encode_frames, first_batch};
+use crate::usage::writing::{MeteringContext, RETRY_INTERVAL, encode_frames, first_batch};
 use meridian_gateway::publish::durability::FramePosition;
 
 /// If applying takes longer than this, frames may be written twice, which is harmless.
@@ -28,7 +28,11 @@ impl UsageMeter {
 
     /// Acts as the usage writer whenever this node leads the usage shard. Never returns.
     pub(super) async fn run_usage_writer(&self, metered: &MeteringContext) {
-        tokio::join!(self.run_writer_loop(metered), self.prune_published_facts(metered), self.update_writer_metrics(metered));
+        tokio::join!(
+            self.run_writer_loop(metered),
+            self.prune_published_facts(metered),
+            self.update_writer_metrics(metered)
+        );
     }
 
     /// Returns the region's usage shard and its leader epoch, if this node leads it.
@@ -147,7 +151,8 @@ impl UsageMeter {
             let sealed = Some(self.ledger_state().last_sync.borrow())
                 .filter(|pass| pass.request_count > 0)
                 .map(|pass| pass.watermark);
-            let unsealed = sealed.filter(|_| is_usage_writer).map(|sealed| unsealed_seconds(metered, sealed, now));
+            let unsealed =
+                sealed.filter(|_| is_usage_writer).map(|sealed| unsealed_seconds(metered, sealed, now));
             self.metrics().usage_unsealed_seconds.set(unsealed);
             tokio::time::sleep(metered.until_next_poll(now)).await;
         }
@@ -156,6 +161,7 @@ impl UsageMeter {
 
 /// Returns the seconds since the end of the first window after the `sealed` watermark.
 fn unsealed_seconds(metered: &MeteringContext, sealed: Timestamp, now: Timestamp) -> u64 {
-    let (open_since_ms, window) = (sealed.0.max(metered.metering.since_ms), metered.metering.window_ms.max(1));
+    let (open_since_ms, window) =
+        (sealed.0.max(metered.metering.since_ms), metered.metering.window_ms.max(1));
     now.0.saturating_sub((open_since_ms - open_since_ms % window).saturating_add(window)) / 1000
 }

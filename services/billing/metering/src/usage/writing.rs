@@ -12,8 +12,8 @@ use prometheus_client::metrics::gauge::Gauge;
 use tokio::time::Instant;
 
 use crate::usage::meter::UsageMeter;
-use meridian_gateway::system_events::publish_system_events;
 use meridian_gateway::publish::durability::FramePosition;
+use meridian_gateway::system_events::publish_system_events;
 
 /// Maximum size of a batch, unless it consists of a single larger frame.
 const MAX_BATCH_BYTES: usize = 512 << 10;
@@ -110,7 +110,13 @@ impl UsageMeter {
     ) -> Result<FramePosition, ApiError> {
         let timestamp = self.clock().now();
         let event = |frame: &Bytes| Event { value: Some(frame.clone()), timestamp, ..Event::default() };
-        publish_system_events(self.gateway(), &metered.stream, batch.iter().map(event).collect(), WRITE_TIMEOUT).await
+        publish_system_events(
+            self.gateway(),
+            &metered.stream,
+            batch.iter().map(event).collect(),
+            WRITE_TIMEOUT,
+        )
+        .await
     }
 
     /// Like `write_usage`, but retries until it succeeds. While it retries, the waiting-reports gauge includes
@@ -127,7 +133,9 @@ impl UsageMeter {
                 Ok(position) => return position,
                 Err(error) => tracing::debug!(%error, "failed to report usage; will retry"),
             }
-            gauge_guard.get_or_insert_with(|| GaugeGuard::new(&self.metrics().usage_reports_waiting, pending_frames));
+            gauge_guard.get_or_insert_with(|| {
+                GaugeGuard::new(&self.metrics().usage_reports_waiting, pending_frames)
+            });
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }

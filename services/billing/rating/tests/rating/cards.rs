@@ -2,7 +2,7 @@
 
 use meridian_rating::Card;
 
-use crate::support::{card, manual_cards, card_with_price};
+use crate::support::{card, card_with_price, manual_cards};
 
 #[test]
 fn equivalent_spellings_parse_to_same_card() {
@@ -52,8 +52,16 @@ fn errors_have_line_number_and_remedy() {
         (card_with_price("price = nan"), 7, "invalid number"),
         (card_with_price("price = 1e40"), 7, "too large"),
         (card_with_price("price = true"), 7, "a single number"),
-        (card_with_price("price = 1").replace("\"request\"", "\"GiB\""), 6, "expected requests, thousand requests"),
-        (card_with_price("price = 1").replace("\"requests\"", "\"calls\""), 5, "valid meters are ingress, egress"),
+        (
+            card_with_price("price = 1").replace("\"request\"", "\"GiB\""),
+            6,
+            "expected requests, thousand requests",
+        ),
+        (
+            card_with_price("price = 1").replace("\"requests\"", "\"calls\""),
+            5,
+            "valid meters are ingress, egress",
+        ),
         (with_extra("region = \"e u\""), 8, "`region`"),
         (with_extra("model = \"tiered\""), 8, "expected flat, graduated"),
         (with_extra("tiers = []"), 8, "set `model = \"graduated\"`"),
@@ -81,7 +89,11 @@ fn errors_have_line_number_and_remedy() {
             "`up_to` must increase",
         ),
         (tiers("{ price = 1 },\n{ price = 2 }"), 9, "set its `up_to`"),
-        (two_periods("until = 2026-01-30", "2026-02-01"), 4, "gap between periods: no period covers 2026-01-31"),
+        (
+            two_periods("until = 2026-01-30", "2026-02-01"),
+            4,
+            "gap between periods: no period covers 2026-01-31",
+        ),
         (
             two_periods("until = 2026-02-01", "2026-02-01"),
             4,
@@ -119,7 +131,8 @@ fn only_unbilled_months_may_change() {
     let text = manual_cards()[1];
     let change = |from: &str, to: &str, billed: &str| {
         assert!(text.contains(from), "{from}");
-        let result = card(text).check_unchanged_through(&card(&text.replacen(from, to, 1)), billed.parse().unwrap());
+        let result =
+            card(text).check_unchanged_through(&card(&text.replacen(from, to, 1)), billed.parse().unwrap());
         result.map_err(|error| error.to_string())
     };
     for (from, to, allowed_through, expected) in [

@@ -3,7 +3,7 @@
 use meridian_rating::Meter::{Egress, Ingress, Requests, Storage};
 use meridian_rating::{CarryOver, Item, MonthUsage, RateError, Terms};
 
-use crate::support::{GIB, amounts, card, manual_cards, card_with_price, rate, try_rate, total};
+use crate::support::{GIB, amounts, card, card_with_price, manual_cards, rate, total, try_rate};
 
 /// Returns the cost in cents of `requests` requests in one month.
 fn cost_in_cents(price: &str, requests: u128) -> i128 {
@@ -35,8 +35,11 @@ fn rounds_half_to_even_exactly() {
     assert_eq!([1, 3, 5, 7].map(|count| cost_in_cents("price = 0.005", count)), [0, 2, 2, 4]);
     assert_eq!(cost_in_cents("price = 0.005000000000000001", 1), 1);
     // At 10⁻¹⁸ dollars per PB, one byte beyond half a cent's worth adds 10⁻³³ dollars and must round up.
-    let tiny =
-        card(&card_with_price("price = 1e-18").replace("\"requests\"", "\"egress\"").replace("\"request\"", "\"PB\""));
+    let tiny = card(
+        &card_with_price("price = 1e-18")
+            .replace("\"requests\"", "\"egress\"")
+            .replace("\"request\"", "\"PB\""),
+    );
     let half = 5 * 10u128.pow(30);
     assert_eq!(
         [half, half + 1].map(|bytes| total(&rate(&tiny, "2026-01", &[(Egress, "us", "01", bytes)])).0),
@@ -100,8 +103,9 @@ fn usage_accumulates_across_mid_month_price_change() {
 
 #[test]
 fn unpriced_meter_is_free_but_uncovered_day_fails() {
-    let card =
-        card(&card_with_price("price = 1").replace("from = 2026-01-01", "from = 2026-01-10\nuntil = 2026-01-20"));
+    let card = card(
+        &card_with_price("price = 1").replace("from = 2026-01-01", "from = 2026-01-10\nuntil = 2026-01-20"),
+    );
     let free = rate(&card, "2026-01", &[(Egress, "us", "10", GIB)]);
     assert_eq!((amounts(&free), &free[0].steps[0][..]), (vec![0], "no price"));
     for day in ["09", "21"] {

@@ -36,9 +36,15 @@ fn rejects_invalid_days_and_months() {
 
 #[test]
 fn formats_usage_for_display() {
-    assert_eq!([0, 1023, 3 << 29].map(|counted| Meter::Ingress.format_human(counted)), ["0 B", "1023 B", "1.5 GiB"]);
+    assert_eq!(
+        [0, 1023, 3 << 29].map(|counted| Meter::Ingress.format_human(counted)),
+        ["0 B", "1023 B", "1.5 GiB"]
+    );
     assert_eq!(Meter::Storage.format_human(7_200 << 20), "2.0 MiB-hours");
-    assert_eq!([1, 5_400].map(|counted| Meter::Streams.format_human(counted)), ["<0.1 stream-hours", "1.5 stream-hours"]);
+    assert_eq!(
+        [1, 5_400].map(|counted| Meter::Streams.format_human(counted)),
+        ["<0.1 stream-hours", "1.5 stream-hours"]
+    );
     for (index, meter) in Meter::ALL.into_iter().enumerate() {
         assert_eq!((meter as usize, meter.to_string().parse()), (index, Ok(meter)));
         assert!(!meter.format_human(u128::MAX).is_empty());
@@ -59,7 +65,10 @@ fn units_have_their_sizes() {
         [None; 3]
     );
     let gib = Unit::default_for(Meter::Ingress);
-    assert_eq!([0, 100, 3 << 29].map(|counted| gib.quantity(counted, february)), ["0", "0.000000093132", "1.5"]);
+    assert_eq!(
+        [0, 100, 3 << 29].map(|counted| gib.quantity(counted, february)),
+        ["0", "0.000000093132", "1.5"]
+    );
 }
 
 #[test]

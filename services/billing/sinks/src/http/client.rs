@@ -16,8 +16,8 @@ use tokio::time::timeout;
 
 use crate::config::SinkConfig;
 use crate::error::with_causes;
-use crate::secret::{Secret, SecretSource};
 use crate::outcome::DeliveryError;
+use crate::secret::{Secret, SecretSource};
 
 /// Covers the whole request, as Standard Webhooks recommends.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -53,7 +53,12 @@ impl HttpClient {
     }
 
     /// Posts to `path` under the service's URL.
-    pub async fn post(&self, path: &str, media_type: &str, body: String) -> Result<HttpResponse, DeliveryError> {
+    pub async fn post(
+        &self,
+        path: &str,
+        media_type: &str,
+        body: String,
+    ) -> Result<HttpResponse, DeliveryError> {
         self.try_post(path, media_type, body).await.map_err(DeliveryError::retryable)
     }
 
@@ -120,7 +125,8 @@ impl HttpClient {
             .flat_map(|word| " ".chars().chain(word.chars()))
             .take(MAX_SUMMARY_CHARS)
             .collect();
-        let retry_after = head.headers.get(RETRY_AFTER).and_then(|value| parse_retry_after(value.to_str().ok()?));
+        let retry_after =
+            head.headers.get(RETRY_AFTER).and_then(|value| parse_retry_after(value.to_str().ok()?));
         Ok(HttpResponse {
             status: head.status,
             summary: format!("{host} returned {}{excerpt}", head.status),

@@ -6,8 +6,8 @@ use meridian_types::listed;
 use serde_json::{Value, json};
 
 use crate::config::ServiceMapping;
-use crate::record::{Record, Usage};
 use crate::outcome::Eligibility;
+use crate::record::{Record, Usage};
 
 /// The label value for an organisation that is not billed through the service.
 const NO_CUSTOMER: &str = "none";
@@ -51,11 +51,19 @@ impl ServiceMapping {
     }
 
     /// All three services accept events for a meter that is missing or aggregates them wrongly, and then bill the wrong amount.
-    pub(super) fn check_meters(&self, meters: &[Meter], remote_meters: &[RemoteMeter]) -> Result<String, String> {
+    pub(super) fn check_meters(
+        &self,
+        meters: &[Meter],
+        remote_meters: &[RemoteMeter],
+    ) -> Result<String, String> {
         let (mut missing, mut problems) = (Vec::new(), Vec::new());
         for name in meters.iter().map(|meter| self.meter_name(*meter)) {
             // OpenMeter can have several meters for one event type. One that sums is enough.
-            match remote_meters.iter().filter(|meter| meter.name == name).min_by_key(|meter| meter.problems.len()) {
+            match remote_meters
+                .iter()
+                .filter(|meter| meter.name == name)
+                .min_by_key(|meter| meter.problems.len())
+            {
                 None => missing.push(name),
                 Some(meter) if meter.problems.is_empty() => {}
                 Some(meter) => problems.push(format!(
@@ -113,7 +121,8 @@ impl RemoteMeter {
                 };
                 let show =
                     |value: &str| if value.is_empty() { "unset".to_owned() } else { format!("{value:?}") };
-                (actual != expected).then(|| format!("{path} is {} but must be {}", show(&actual), show(expected)))
+                (actual != expected)
+                    .then(|| format!("{path} is {} but must be {}", show(&actual), show(expected)))
             });
             Some(Self { name: meter[name_field].as_str()?.to_owned(), problems: problems.collect() })
         };

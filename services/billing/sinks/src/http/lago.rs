@@ -5,10 +5,14 @@ use serde_json::{Value, json};
 use super::client::HttpClient;
 use super::customer::RemoteMeter;
 use crate::config::ServiceMapping;
-use crate::record::Record;
 use crate::outcome::DeliveryError;
+use crate::record::Record;
 
-pub(super) async fn send(client: &HttpClient, mapping: &ServiceMapping, records: &[Record]) -> Result<(), DeliveryError> {
+pub(super) async fn send(
+    client: &HttpClient,
+    mapping: &ServiceMapping,
+    records: &[Record],
+) -> Result<(), DeliveryError> {
     let events = mapping.events(records).into_iter().map(|event| {
         json!({
             "transaction_id": event.id, "external_subscription_id": event.customer, "code": event.meter_name,

@@ -15,8 +15,8 @@ use meridian_types::Timestamp;
 
 use self::client::HttpClient;
 use crate::config::{HttpKind, SinkConfig};
+use crate::outcome::{DeliveryError, Eligibility};
 use crate::record::Record;
-use crate::outcome::{Eligibility, DeliveryError};
 
 pub(crate) struct HttpReceiver {
     client: HttpClient,

@@ -11,8 +11,8 @@ use super::client::HttpClient;
 use super::cloud_event::{self, BATCH_MEDIA_TYPE};
 use super::customer::RemoteMeter;
 use crate::config::ServiceMapping;
-use crate::record::Record;
 use crate::outcome::DeliveryError;
+use crate::record::Record;
 
 /// How long OpenMeter may take to store the events of a check.
 const STORE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -34,7 +34,10 @@ pub(super) async fn send(
             event.properties(),
         )
     });
-    client.post("/api/v1/events", BATCH_MEDIA_TYPE, events.collect::<Value>().to_string()).await?.into_result()
+    client
+        .post("/api/v1/events", BATCH_MEDIA_TYPE, events.collect::<Value>().to_string())
+        .await?
+        .into_result()
 }
 
 /// Lists OpenMeter's meters, named by the event type that they count.
@@ -49,11 +52,14 @@ pub(super) async fn check_deduplication(client: &HttpClient, cluster: &str) -> R
     let now = SystemClock.now();
     let prefix = format!("check-{}-{}-", now.0, std::process::id());
     let (repeated, marker) = (format!("{prefix}repeated"), format!("{prefix}marker"));
-    let inconclusive = |reason: String| format!("cannot test whether OpenMeter drops duplicate events: {reason}");
+    let inconclusive =
+        |reason: String| format!("cannot test whether OpenMeter drops duplicate events: {reason}");
     for id in [&repeated, &repeated, &marker] {
         let event = cloud_event::event(cluster, id, "meridian.check", "meridian-check", now, json!({}));
-        let response =
-            client.try_post("/api/v1/events", BATCH_MEDIA_TYPE, json!([event]).to_string()).await.map_err(inconclusive)?;
+        let response = client
+            .try_post("/api/v1/events", BATCH_MEDIA_TYPE, json!([event]).to_string())
+            .await
+            .map_err(inconclusive)?;
         if !response.status.is_success() {
             return Err(inconclusive(response.into_summary()));
         }

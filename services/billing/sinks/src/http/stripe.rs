@@ -8,8 +8,8 @@ use meridian_types::{Clock as _, SystemClock, Timestamp};
 use super::client::HttpClient;
 use super::customer::RemoteMeter;
 use crate::config::ServiceMapping;
+use crate::outcome::{DeliveryError, Eligibility};
 use crate::record::{Record, UsageEntry, rfc3339};
-use crate::outcome::{Eligibility, DeliveryError};
 
 /// Stripe accepts events up to 35 days old. One hour is reserved for clock skew and retries.
 const MAX_AGE_MS: u64 = (35 * 24 - 1) * 3_600_000;
@@ -46,16 +46,22 @@ pub(super) fn classify(mapping: &ServiceMapping, record: &Record, now: Timestamp
              manually, or skip it with `since`",
             rfc3339(used.from)
         )),
-        Ok(used) if convert(mapping, used).0.saturating_abs() > MAX_VALUE * MAX_PARTS => Eligibility::Ineligible(format!(
-            "a quantity of {} {} exceeds Stripe's maximum value; bill this usage manually",
-            used.quantity,
-            used.meter.unit()
-        )),
+        Ok(used) if convert(mapping, used).0.saturating_abs() > MAX_VALUE * MAX_PARTS => {
+            Eligibility::Ineligible(format!(
+                "a quantity of {} {} exceeds Stripe's maximum value; bill this usage manually",
+                used.quantity,
+                used.meter.unit()
+            ))
+        }
         Ok(_) => Eligibility::Eligible,
     }
 }
 
-pub(super) async fn send(client: &HttpClient, mapping: &ServiceMapping, records: &[Record]) -> Result<(), DeliveryError> {
+pub(super) async fn send(
+    client: &HttpClient,
+    mapping: &ServiceMapping,
+    records: &[Record],
+) -> Result<(), DeliveryError> {
     for event in mapping.events(records) {
         let used = &event.usage.used;
         if used.from.0 > SystemClock.now().0.saturating_add(MAX_AHEAD_MS) {

@@ -10,11 +10,11 @@ use meridian_types::{Clock as _, SystemClock};
 use meridian_wire::v1::invoice::Kind;
 use serde_json::{Value, json};
 
-use super::client::{HttpResponse, HttpClient};
+use super::client::{HttpClient, HttpResponse};
 use super::cloud_event::{self, BATCH_MEDIA_TYPE, SINGLE_MEDIA_TYPE};
+use crate::outcome::DeliveryError;
 use crate::record::{Body, Record};
 use crate::secret::Secret;
-use crate::outcome::DeliveryError;
 
 /// Parses the signing keys. A secret has several during key rotation.
 pub(super) fn signing_keys(secret: Option<&Secret>) -> Result<Vec<hmac::Key>, String> {

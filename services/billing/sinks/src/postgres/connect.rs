@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use futures::future::BoxFuture;
-use meridian_tls::{ClientTls, MaybeTlsStream, Verification, TlsError, ServerIdentity};
+use meridian_tls::{ClientTls, MaybeTlsStream, ServerIdentity, TlsError, Verification};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
@@ -44,8 +44,8 @@ impl Dialer {
             SslMode::Prefer | SslMode::Require | SslMode::VerifyCa => Some(Verification::CaOnly),
             SslMode::VerifyFull => Some(Verification::Full),
         };
-        let tls =
-            verification.map(|verification| ClientTls::read(sink.tls.clone()).map(|tls| tls.for_postgres(verification)));
+        let tls = verification
+            .map(|verification| ClientTls::read(sink.tls.clone()).map(|tls| tls.for_postgres(verification)));
         let tls = tls.transpose().map_err(|error| error.to_string())?;
         Ok(Self { database: database.clone(), password: sink.secret.clone(), tls })
     }

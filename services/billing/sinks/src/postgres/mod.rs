@@ -14,9 +14,9 @@ use tokio_postgres::Transaction;
 use self::connect::{Connection, Dialer};
 use crate::config::{DatabaseConfig, SinkConfig};
 use crate::error::with_causes;
+use crate::outcome::DeliveryError;
 use crate::position::Position;
 use crate::record::Record;
-use crate::outcome::DeliveryError;
 
 /// Covers connecting and one transaction.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -72,14 +72,18 @@ impl Postgres {
             }
             tables::insert(&transaction, records).await?;
             if stored_position != *to {
-                transaction.execute("UPDATE sink SET position = $1::text::jsonb", &[&position_json(to)]).await?;
+                transaction
+                    .execute("UPDATE sink SET position = $1::text::jsonb", &[&position_json(to)])
+                    .await?;
             }
             transaction.commit().await?;
             self.connection = Some(connection);
             Ok(())
         };
         match Box::pin(timeout(QUERY_TIMEOUT, stored)).await.unwrap_or_else(|_| Err(timeout_error())) {
-            Err(DeliveryError::Rejected(reason)) if records.is_empty() => Err(DeliveryError::retryable(reason)),
+            Err(DeliveryError::Rejected(reason)) if records.is_empty() => {
+                Err(DeliveryError::retryable(reason))
+            }
             stored => stored,
         }
     }
@@ -96,17 +100,18 @@ impl Postgres {
             transaction.rollback().await?;
             let version: String = row.try_get(0)?;
             let encryption = if row.try_get(1)? { "encrypted" } else { "not encrypted" };
-            let tables = if tables_existed { "the tables exist" } else { "the first run will create the tables" };
+            let tables =
+                if tables_existed { "the tables exist" } else { "the first run will create the tables" };
             Ok(format!("PostgreSQL {version}, {encryption}; {tables}"))
         };
-        Box::pin(timeout(QUERY_TIMEOUT, checked)).await.unwrap_or_else(|_| Err(timeout_error())).map_err(|error| {
-            match error {
+        Box::pin(timeout(QUERY_TIMEOUT, checked)).await.unwrap_or_else(|_| Err(timeout_error())).map_err(
+            |error| match error {
                 DeliveryError::Retryable { reason, .. } | DeliveryError::Rejected(reason) => reason,
                 DeliveryError::PositionMismatch(_) => {
                     "the database records a different export position than the state file".to_owned()
                 }
-            }
-        })
+            },
+        )
     }
 
     /// Creates or migrates the tables. Returns whether they already existed.
@@ -131,7 +136,8 @@ impl Postgres {
             Some((_, version)) => version,
         };
         if version < tables::VERSION {
-            tables::upgrade(transaction, schema, version, cluster, &position_json(&Position::default())).await?;
+            tables::upgrade(transaction, schema, version, cluster, &position_json(&Position::default()))
+                .await?;
         }
         Ok(version > 0)
     }

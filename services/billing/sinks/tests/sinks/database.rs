@@ -54,8 +54,7 @@ impl TestDatabase {
             .filter_map(|port| Some((port, UdpSocket::bind(("127.0.0.1", port)).ok()?)))
             .find(|(port, _)| TcpListener::bind(("127.0.0.1", *port)).is_ok())
             .unwrap();
-        let database =
-            Self { dir, bin_dir, is_root, port, _port_lock, ca: authority.issued().certificate };
+        let database = Self { dir, bin_dir, is_root, port, _port_lock, ca: authority.issued().certificate };
         if is_root {
             for file in ["", "db.crt", "db.key", "password"] {
                 chown(database.dir.path().join(file), Some(NOBODY_UID), Some(NOBODY_UID)).unwrap();

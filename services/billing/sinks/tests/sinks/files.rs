@@ -14,8 +14,9 @@ const SECRET: &str = "hunter2";
 fn config_errors_name_sink_and_key() {
     // These files are only parsed, so no connection is made.
     let hook = |extra: &str| sink_toml("webhook", "https://hook.invalid", extra);
-    let database =
-        |extra: &str| format!("[[sink]]\nname = 'db'\nkind = 'postgres'\ndatabase = 'a'\nuser = 'b'\n{extra}");
+    let database = |extra: &str| {
+        format!("[[sink]]\nname = 'db'\nkind = 'postgres'\ndatabase = 'a'\nuser = 'b'\n{extra}")
+    };
     for (text, expected) in [
         (String::new(), "no sinks are defined"),
         ("[sink]\nname = 'a'".into(), "each starting with [[sink]]"),
@@ -34,7 +35,10 @@ fn config_errors_name_sink_and_key() {
         (sink_toml("kafka", "", ""), "kind must be webhook, stripe"),
         (sink_toml("lago", "lago.invalid", ""), "url must be a URL"),
         (sink_toml("lago", "http://lago.invalid", ""), "not encrypted"),
-        (sink_toml("lago", "https://a:hunter2@lago.invalid", ""), "url must not contain a username or password"),
+        (
+            sink_toml("lago", "https://a:hunter2@lago.invalid", ""),
+            "url must not contain a username or password",
+        ),
         (database("host = 'postgres://a:hunter2@db.invalid'"), "not a URL"),
         (database("host = 'db.invalid'\npassword = 'hunter2'"), "secrets are not allowed in this file"),
         (database("host = 'db.invalid'\nschema = 'a\"; drop'"), "schema must be"),
@@ -64,7 +68,8 @@ async fn invalid_secret_fails_run_before_sending() {
     };
     std::fs::set_permissions(fixture.path("signing"), std::fs::Permissions::from_mode(0o644)).unwrap();
     assert_rejected("chmod 600").await;
-    for (secret, expected) in [(SECRET, "must be whsec_"), ("whsec_aGk=", "24 to 64 bytes"), ("\n", "is empty")]
+    for (secret, expected) in
+        [(SECRET, "must be whsec_"), ("whsec_aGk=", "24 to 64 bytes"), ("\n", "is empty")]
     {
         fixture.write("signing", secret);
         assert_rejected(expected).await;
@@ -95,7 +100,8 @@ async fn state_file_is_bound_to_one_run_cluster_and_kind() {
     let mut other = FakeStream::new().with_sample_records();
     other.cluster = "0ther".into();
     assert_rejected(&other, "connected to cluster 0ther").await;
-    fixture.write("sinks.toml", &sink_toml("lago", &hook.url, "").replace("name = 'lago'", "name = 'webhook'"));
+    fixture
+        .write("sinks.toml", &sink_toml("lago", &hook.url, "").replace("name = 'lago'", "name = 'webhook'"));
     assert_rejected(&stream, "was previously of kind webhook").await;
     fixture.write("sinks.state", "{\"version\": 2, \"sinks\": {}}");
     assert_rejected(&stream, "a newer release").await;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use meridian_files::Readers;
-use meridian_sinks::{Config, SinkEvent, RunOptions, SinkError, SinkStatus};
+use meridian_sinks::{Config, RunOptions, SinkError, SinkEvent, SinkStatus};
 use tempfile::TempDir;
 
 use crate::stream::FakeStream;

@@ -3,10 +3,10 @@
 
 mod database;
 mod files;
+mod fixture;
+mod mocks;
 mod postgres;
 mod restores;
-mod fixture;
 mod services;
-mod mocks;
 mod stream;
 mod webhook;

@@ -82,7 +82,11 @@ impl MockService {
 }
 
 impl MockState {
-    fn respond(&mut self, serve: fn(&mut Self, &MockRequest) -> MockResponse, request: &MockRequest) -> Response {
+    fn respond(
+        &mut self,
+        serve: fn(&mut Self, &MockRequest) -> MockResponse,
+        request: &MockRequest,
+    ) -> Response {
         let status = |code| StatusCode::from_u16(code).unwrap();
         self.requests += 1;
         if let Some((code, retry_after)) = self.scripted_responses.pop_front() {
@@ -197,7 +201,8 @@ pub fn stripe(state: &mut MockState, request: &MockRequest) -> MockResponse {
     let Query(form) =
         Query::<BTreeMap<String, String>>::try_from_uri(&format!("/?{}", request.body).parse().unwrap())
             .unwrap();
-    let expected_keys = ["event_name", "identifier", "payload[stripe_customer_id]", "payload[value]", "timestamp"];
+    let expected_keys =
+        ["event_name", "identifier", "payload[stripe_customer_id]", "payload[value]", "timestamp"];
     if !form.keys().eq(expected_keys) || form["event_name"].len() > 100 || form["identifier"].len() > 100 {
         return reject("A parameter is unknown, missing or too long.");
     }

@@ -6,7 +6,7 @@ use meridian_tls::{Authority, Validity};
 
 use crate::database::TestDatabase;
 use crate::fixture::{API_KEY, Fixture, wait_until};
-use crate::stream::{LAB, HOSTILE_NAME, SHOP, FakeStream, US};
+use crate::stream::{FakeStream, HOSTILE_NAME, LAB, SHOP, US};
 
 const TOTALS_QUERY: &str = "SELECT count(*), sum(quantity) FROM (SELECT quantity FROM usage UNION ALL SELECT quantity FROM adjustments) AS a";
 
@@ -29,7 +29,9 @@ async fn each_record_is_in_the_tables_once_whatever_is_lost() {
         return;
     };
     let (fixture, stream) = (new_fixture(&database), FakeStream::new().with_sample_records());
-    assert!(fixture.check(&stream).await.unwrap().ends_with(", encrypted; the first run will create the tables"));
+    assert!(
+        fixture.check(&stream).await.unwrap().ends_with(", encrypted; the first run will create the tables")
+    );
     assert_eq!(database.query("SELECT current_schema()").await, "", "a check leaves nothing");
     fixture.run_once(&stream).await;
     let usage = "SELECT region, tenant, organisation, labels->>'team', meter, quantity, window_end - window_start FROM usage ORDER BY quantity";
@@ -39,7 +41,10 @@ async fn each_record_is_in_the_tables_once_whatever_is_lost() {
     assert_eq!(database.query("SELECT quantity, reason FROM adjustments").await, "7|late");
     let totals = "SELECT sum(total), sum(amount), min(display_name) FROM invoices JOIN invoice_lines ON invoice = invoices.number";
     let name = HOSTILE_NAME.replace('\0', "\u{fffd}");
-    assert_eq!(database.query(totals).await, format!("12345678901234567890.02|12345678901234567890.02|{name}"));
+    assert_eq!(
+        database.query(totals).await,
+        format!("12345678901234567890.02|12345678901234567890.02|{name}")
+    );
     let backup = database.query("SELECT position FROM sink").await;
 
     // The server crashes and restarts.
@@ -66,7 +71,9 @@ async fn each_record_is_in_the_tables_once_whatever_is_lost() {
 
     // Simulate restoring a backup, except that one newer row remains.
     database
-        .query(&format!("DELETE FROM usage WHERE quantity IN (10, 100); UPDATE sink SET position = '{backup}'"))
+        .query(&format!(
+            "DELETE FROM usage WHERE quantity IN (10, 100); UPDATE sink SET position = '{backup}'"
+        ))
         .await;
     fixture.run_once(&stream).await;
     assert_eq!(database.query(TOTALS_QUERY).await, expected_totals);
@@ -89,7 +96,9 @@ async fn each_record_is_in_the_tables_once_whatever_is_lost() {
     database.query("UPDATE sink SET version = 99").await;
     assert!(fixture.run_expecting_failure(&stream).await.contains("a newer release"));
     database.query("UPDATE sink SET version = 1, cluster = 'other'").await;
-    assert!(fixture.run_expecting_failure(&stream).await.contains("schema meridian belongs to cluster other"));
+    assert!(
+        fixture.run_expecting_failure(&stream).await.contains("schema meridian belongs to cluster other")
+    );
 }
 
 #[tokio::test]

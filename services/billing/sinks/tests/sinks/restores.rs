@@ -1,17 +1,19 @@
 //! Tests sinks after a region is restored, and ledgers built on the client.
 
-use meridian_ledger::{LedgerEvent, Ledger};
+use meridian_ledger::{Ledger, LedgerEvent};
 use meridian_rating::{Meter, Month};
-use meridian_sinks::ledger;
+use meridian_sinks::build_ledger;
 use meridian_types::Timestamp;
 
 use crate::fixture::wait_until;
-use crate::stream::{LAB, SHOP, FakeStream, US, US_RESTORED};
+use crate::stream::{FakeStream, LAB, SHOP, US, US_RESTORED};
 use crate::webhook::{QUANTITY_POINTER, start_webhook};
 
 fn total_egress(ledger: &Ledger, stream: &FakeStream) -> i128 {
-    let rows =
-        ledger.tenants().into_iter().flat_map(|tenant| ledger.daily_usage(tenant, Month::of(Timestamp(stream.start))));
+    let rows = ledger
+        .tenants()
+        .into_iter()
+        .flat_map(|tenant| ledger.daily_usage(tenant, Month::of(Timestamp(stream.start))));
     rows.filter(|row| row.meter == Meter::Egress).flat_map(|row| row.days).sum::<u128>() as i128
 }
 
@@ -57,7 +59,10 @@ async fn late_frames_from_before_restore_become_adjustments() {
     assert_eq!((hook.sum(QUANTITY_POINTER), total_egress(&ledger, &stream)), (654_321, 654_321));
     let state = hook.state();
     assert_eq!(state.duplicates, 0);
-    assert_eq!(state.accepted.values().filter(|event| event["data"]["reason"] == "after a restore").count(), 3);
+    assert_eq!(
+        state.accepted.values().filter(|event| event["data"]["reason"] == "after a restore").count(),
+        3
+    );
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@ use serde_json::json;
 
 use crate::fixture::{API_KEY, Fixture, sink_toml, wait_until};
 use crate::mocks::{self, MockService};
-use crate::stream::{DAY, LAB, SHOP, STRAY, FakeStream, US};
+use crate::stream::{DAY, FakeStream, LAB, SHOP, STRAY, US};
 
 const STRIPE_VALUE_POINTER: &str = "/payload[value]";
 
@@ -31,7 +31,8 @@ async fn start_services() -> [(&'static str, MockService, &'static str, (&'stati
 #[tokio::test]
 async fn services_count_resent_usage_once() {
     for (kind, service, value, (field, customer)) in start_services().await {
-        let (fixture, stream) = (Fixture::new(&sink_toml(kind, &service.url, "")), FakeStream::new().with_sample_records());
+        let (fixture, stream) =
+            (Fixture::new(&sink_toml(kind, &service.url, "")), FakeStream::new().with_sample_records());
         service.state().loses_response = true;
         fixture.run_once(&stream).await;
         let status = fixture.status();
@@ -40,7 +41,10 @@ async fn services_count_resent_usage_once() {
         fixture.run_once(&stream).await;
         assert_eq!((service.count(), service.sum(value), fixture.status().set_aside), (4, 1527, 0), "{kind}");
         let state = service.state();
-        assert!(state.duplicates > 4 && state.accepted.values().all(|event| event[field] == customer), "{kind}");
+        assert!(
+            state.duplicates > 4 && state.accepted.values().all(|event| event[field] == customer),
+            "{kind}"
+        );
     }
 }
 
@@ -51,7 +55,10 @@ async fn check_detects_wrong_key_and_missing_meters() {
             Fixture::new(&sink_toml(kind, &service.url, "meters = ['egress', 'storage']")),
             FakeStream::new().with_sample_records(),
         );
-        assert!(fixture.check(&stream).await.unwrap_err().contains("no meter for meridian_storage;"), "{kind}");
+        assert!(
+            fixture.check(&stream).await.unwrap_err().contains("no meter for meridian_storage;"),
+            "{kind}"
+        );
         fixture.write("sinks.toml", &sink_toml(kind, &service.url, "meters = ['egress']"));
         assert!(fixture.check(&stream).await.is_ok(), "{kind}");
         assert!(service.count() == 0 && !fixture.path("sinks.state").exists());
@@ -63,7 +70,10 @@ async fn check_detects_wrong_key_and_missing_meters() {
             fixture.run_expecting_failure(&stream).await,
             fixture.status().trouble.unwrap().why,
         ];
-        assert!(messages.iter().all(|messages| messages.contains("401") && !messages.contains(API_KEY)), "{messages:?}");
+        assert!(
+            messages.iter().all(|messages| messages.contains("401") && !messages.contains(API_KEY)),
+            "{messages:?}"
+        );
         assert_eq!(fixture.status().set_aside, 0, "no record is to blame");
     }
 }
@@ -93,14 +103,19 @@ async fn usage_waits_for_customer_label() {
 #[tokio::test]
 async fn stripe_gets_large_values_in_parts_and_nothing_too_old() {
     let stripe = MockService::start(mocks::stripe).await;
-    let (fixture, stream) = (Fixture::new(&sink_toml("stripe", &stripe.url, "")), FakeStream::started_days_ago(40));
+    let (fixture, stream) =
+        (Fixture::new(&sink_toml("stripe", &stripe.url, "")), FakeStream::started_days_ago(40));
     stream.add_window(US, 0, &[(SHOP, 5)]);
     let later = 10 * 1440;
     stream.seal(US, later);
     stream.add_window(US, later, &[(SHOP, 2_500_000_000_000_001), (LAB, 0)]);
     fixture.run_once(&stream).await;
     assert_eq!((stripe.count(), stripe.sum(STRIPE_VALUE_POINTER)), (3, 2_500_000_000_000_001));
-    assert!(fixture.status().set_aside == 1 && fixture.event_log().contains("older than 35 days"), "{}", fixture.event_log());
+    assert!(
+        fixture.status().set_aside == 1 && fixture.event_log().contains("older than 35 days"),
+        "{}",
+        fixture.event_log()
+    );
     let since = meridian_rating::Day::of(meridian_types::Timestamp(stream.start + DAY));
     fixture.write("sinks.toml", &sink_toml("stripe", &stripe.url, &format!("since = {since}")));
     fixture.run_once(&stream).await;
@@ -110,8 +125,10 @@ async fn stripe_gets_large_values_in_parts_and_nothing_too_old() {
 #[tokio::test]
 async fn lago_receives_rest_of_partly_duplicate_batch() {
     let lago = MockService::start(mocks::lago).await;
-    let (fixture, stream) =
-        (Fixture::new(&sink_toml("lago", &lago.url, "prefix = 'bus_'")), FakeStream::new().with_sample_records());
+    let (fixture, stream) = (
+        Fixture::new(&sink_toml("lago", &lago.url, "prefix = 'bus_'")),
+        FakeStream::new().with_sample_records(),
+    );
     let id = |tenant| format!("5f0c1d2e-window-1-{}-{tenant}-egress", stream.start);
     lago.state().accepted.insert(id(LAB), json!({ "properties": { "value": "20" } }));
     fixture.run_once(&stream).await;
@@ -165,15 +182,16 @@ async fn usage_is_sent_once_its_tenant_joins_an_organisation_that_day() {
         stream.add_window(US, 0, &[(STRAY, 40)]);
         fixture.run_once(&stream).await;
         stream.add_window(US, 1, &[(STRAY, 2), (SHOP, 500)]);
-        fixture.run_during(&stream, async {
-            wait_until("the second window is sent", || fixture.status().sent == 1).await;
-            stream.adopt_stray();
-            wait_until("the waiting usage is sent", || {
-                service.count() == 3 && !fixture.path(&format!("sinks.state.{kind}.unassigned")).exists()
+        fixture
+            .run_during(&stream, async {
+                wait_until("the second window is sent", || fixture.status().sent == 1).await;
+                stream.adopt_stray();
+                wait_until("the waiting usage is sent", || {
+                    service.count() == 3 && !fixture.path(&format!("sinks.state.{kind}.unassigned")).exists()
+                })
+                .await;
             })
             .await;
-        })
-        .await;
         fixture.run_once(&stream).await;
         assert_eq!((service.sum(value), service.state().duplicates), (542, 0), "{kind}");
     }
@@ -182,7 +200,8 @@ async fn usage_is_sent_once_its_tenant_joins_an_organisation_that_day() {
 #[tokio::test]
 async fn old_usage_without_an_organisation_is_not_kept() {
     let stripe = MockService::start(mocks::stripe).await;
-    let (fixture, stream) = (Fixture::new(&sink_toml("stripe", &stripe.url, "")), FakeStream::started_days_ago(9));
+    let (fixture, stream) =
+        (Fixture::new(&sink_toml("stripe", &stripe.url, "")), FakeStream::started_days_ago(9));
     stream.add_window(US, 0, &[(STRAY, 40)]);
     fixture.run_once(&stream).await;
     assert!(fixture.status().passed_over == 1 && !fixture.path("sinks.state.stripe.unassigned").exists());
@@ -191,7 +210,8 @@ async fn old_usage_without_an_organisation_is_not_kept() {
 #[tokio::test]
 async fn stripe_gets_values_in_the_configured_unit() {
     let stripe = MockService::start(mocks::stripe).await;
-    let (fixture, stream) = (Fixture::new(&sink_toml("stripe", &stripe.url, "units = { egress = 'GiB' }")), FakeStream::new());
+    let (fixture, stream) =
+        (Fixture::new(&sink_toml("stripe", &stripe.url, "units = { egress = 'GiB' }")), FakeStream::new());
     for (window, bytes) in (0..).zip([3 << 29, 1, (1 << 50) + 1_100]) {
         stream.add_window(US, window, &[(SHOP, bytes)]);
     }

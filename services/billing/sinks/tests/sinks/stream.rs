@@ -5,7 +5,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use meridian_sinks::{StreamExtent, SinkError, Source};
+use meridian_sinks::{SinkError, Source, StreamExtent};
 use meridian_types::{Clock as _, Incarnation, Offset, Origin, RegionId, StreamId, SystemClock};
 use meridian_wire::v1::billing_fact::Fact;
 use meridian_wire::v1::usage_frame::Frame;
@@ -82,7 +82,8 @@ impl FakeStream {
     }
 
     pub fn put_acme(&self, labels: &[(&str, &str)]) {
-        let map = |pairs: &[(&str, &str)]| pairs.iter().map(|&(key, value)| (key.into(), value.into())).collect();
+        let map =
+            |pairs: &[(&str, &str)]| pairs.iter().map(|&(key, value)| (key.into(), value.into())).collect();
         let tenants = vec![
             v1::OrganisationTenant { name: "shop".into(), id: SHOP, labels: map(&[("team", "web")]) },
             v1::OrganisationTenant { name: "lab".into(), id: LAB, labels: map(&[]) },
@@ -112,7 +113,8 @@ impl FakeStream {
 
     /// Appends a gateway report with each tenant's egress bytes in `window`.
     pub fn report_egress(&self, origin: Origin, window: u64, rows: &[(u32, u64)]) {
-        let number = *self.report_counts.borrow_mut().entry(origin).and_modify(|number| *number += 1).or_insert(1);
+        let number =
+            *self.report_counts.borrow_mut().entry(origin).and_modify(|number| *number += 1).or_insert(1);
         let row = |&(tenant, egress_bytes)| v1::CountedRow { tenant, egress_bytes, ..Default::default() };
         let window_ms = self.start + window * WINDOW;
         let counts = v1::NodeCounts {

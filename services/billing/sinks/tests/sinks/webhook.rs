@@ -9,7 +9,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::fixture::{Fixture, SIGNING_KEY, sink_toml, wait_until, whsec};
 use crate::mocks::{self, MockService};
-use crate::stream::{CLUSTER, EU, LAB, HOSTILE_NAME, SHOP, STRAY, FakeStream, US, WINDOW};
+use crate::stream::{CLUSTER, EU, FakeStream, HOSTILE_NAME, LAB, SHOP, STRAY, US, WINDOW};
 
 pub const QUANTITY_POINTER: &str = "/data/quantity";
 
@@ -58,14 +58,19 @@ async fn delivers_signed_windows_adjustments_and_invoices() {
     assert_eq!(status.through, Some(meridian_types::Timestamp(stream.start + WINDOW)));
     fixture.delete_state();
     fixture.run_once(&stream).await;
-    assert_eq!((hook.count(), hook.state().accepted == accepted), (7, true), "each run comes to the same ids");
+    assert_eq!(
+        (hook.count(), hook.state().accepted == accepted),
+        (7, true),
+        "each run comes to the same ids"
+    );
 }
 
 #[tokio::test]
 async fn day_long_outage_blocks_no_other_sink_and_loses_nothing() {
     let (hook, other) =
         (MockService::start(mocks::webhook).await, MockService::start(mocks::openmeter).await);
-    let fixture = Fixture::new(&(sink_toml("webhook", &hook.url, "") + &sink_toml("openmeter", &other.url, "")));
+    let fixture =
+        Fixture::new(&(sink_toml("webhook", &hook.url, "") + &sink_toml("openmeter", &other.url, "")));
     let stream = FakeStream::new();
     // The receiver goes down between two records of one frame.
     hook.state().down_after = Some(1);
@@ -98,7 +103,10 @@ async fn run_survives_cluster_outage_and_waits_for_names() {
         stream.add_window(US, 0, &[(14, 5)]);
         wait_until("it says so", || fixture.event_log().contains("has not received the name")).await;
         stream.add_tenant(14, "new");
-        wait_until("it goes on", || fixture.events.borrow().last() == Some(&SinkEvent::Recovered) && hook.count() == 1).await;
+        wait_until("it goes on", || {
+            fixture.events.borrow().last() == Some(&SinkEvent::Recovered) && hook.count() == 1
+        })
+        .await;
     };
     fixture.run_during(&stream, scenario).await;
     assert!(
@@ -114,7 +122,8 @@ async fn backoff_grows_and_honours_retry_after() {
     let in_ten_minutes = jiff::Timestamp::now() + Duration::from_secs(600);
     let date =
         jiff::fmt::rfc2822::DateTimePrinter::new().timestamp_to_rfc9110_string(&in_ten_minutes).unwrap();
-    for (retry_after, seconds) in [("120", 120..121), (&date, 400..601), ("18446744073709551615", 3600..3601)] {
+    for (retry_after, seconds) in [("120", 120..121), (&date, 400..601), ("18446744073709551615", 3600..3601)]
+    {
         let ((hook, fixture), stream) = (start_webhook("").await, FakeStream::new().with_sample_records());
         let responses = [(500, ""), (404, "soon"), (301, ""), (410, ""), (408, "-1"), (429, retry_after)];
         hook.state().scripted_responses = responses.map(|(status, after)| (status, after.to_owned())).into();
@@ -127,7 +136,11 @@ async fn backoff_grows_and_honours_retry_after() {
             assert!((step / 2..=step).contains(delay), "{delays:?}");
         }
         assert!(seconds.contains(&delays[5].as_secs()), "{retry_after}: {delays:?}");
-        assert!(!fixture.event_log().contains("of-the-url") && fixture.status().set_aside == 0, "{}", fixture.event_log());
+        assert!(
+            !fixture.event_log().contains("of-the-url") && fixture.status().set_aside == 0,
+            "{}",
+            fixture.event_log()
+        );
     }
 }
 
@@ -142,7 +155,11 @@ async fn rejected_records_are_set_aside_and_retried_by_next_run() {
             fixture.run_once(&stream).await;
             assert_eq!((hook.sum(QUANTITY_POINTER), fixture.status().set_aside), (201, 2));
         }
-        assert!(fixture.event_log().contains("SetAside") && fixture.event_log().contains("not that one"), "{}", fixture.event_log());
+        assert!(
+            fixture.event_log().contains("SetAside") && fixture.event_log().contains("not that one"),
+            "{}",
+            fixture.event_log()
+        );
         // Append a partial line, as a crash would leave.
         let file = fixture.status().refused_file;
         std::fs::write(&file, std::fs::read_to_string(&file).unwrap() + "{\"id\":\"5f").unwrap();
@@ -183,9 +200,11 @@ async fn https_needs_a_certificate_that_is_trusted() {
     tokio::spawn(async move {
         while let Ok((tcp, from)) = listener.accept().await {
             if let Ok(mut front) = Box::pin(tls.accept(tcp, from)).await {
-                let _ =
-                    tokio::io::copy_bidirectional(&mut front, &mut TcpStream::connect(backend).await.unwrap())
-                        .await;
+                let _ = tokio::io::copy_bidirectional(
+                    &mut front,
+                    &mut TcpStream::connect(backend).await.unwrap(),
+                )
+                .await;
             }
         }
     });

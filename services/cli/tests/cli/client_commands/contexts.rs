@@ -4,7 +4,7 @@ use std::process::Output;
 
 use tempfile::TempDir;
 
-use super::{exit_code, command, stderr, stdout};
+use super::{command, exit_code, stderr, stdout};
 
 #[test]
 fn list_and_show_follow_effective_context() {
@@ -22,7 +22,11 @@ fn list_and_show_follow_effective_context() {
     assert!(stdout(&run("context show", None)).contains("https://prod.example:7401"));
     let lab = Some(("MERIDIAN_CONTEXT", "lab"));
     let listed = run("context list", lab);
-    assert!(stdout(&listed).contains("* lab") && stderr(&listed).contains("MERIDIAN_CONTEXT"), "{}", stdout(&listed));
+    assert!(
+        stdout(&listed).contains("* lab") && stderr(&listed).contains("MERIDIAN_CONTEXT"),
+        "{}",
+        stdout(&listed)
+    );
     assert!(stdout(&run("context show", lab)).contains("https://lab.example:7401"));
     assert!(!stdout(&run("context list", Some(("MERIDIAN_ENDPOINT", "a:1")))).contains('*'));
 }

@@ -5,7 +5,10 @@ use std::io::{BufRead as _, BufReader};
 use tempfile::TempDir;
 
 use super::support::FakeServer;
-use super::{RunningCommand, run_against, exit_code, command, stderr, write_file, stdout_json, stdout, path_str, wait_until};
+use super::{
+    RunningCommand, command, exit_code, path_str, run_against, stderr, stdout, stdout_json, wait_until,
+    write_file,
+};
 
 /// Starts a server with a three-event stream, and a group that assigns the only partition to its member.
 fn start_server() -> FakeServer {

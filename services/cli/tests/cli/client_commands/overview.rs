@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use serde_json::Value;
 
 use super::support::FakeServer;
-use super::{run_against, exit_code, stderr, stdout_json, stdout};
+use super::{exit_code, run_against, stderr, stdout, stdout_json};
 
 #[test]
 fn lag_output_is_same_with_older_nodes() {
@@ -18,7 +18,7 @@ fn lag_output_is_same_with_older_nodes() {
     };
     let current = lag_json();
     assert_eq!(current["at_risk"][0]["events"], 7);
-    server.control.lock().placement.is_old = true;
+    server.control.lock().placement.is_old_version = true;
     assert_eq!(lag_json(), current);
 }
 
@@ -34,7 +34,7 @@ fn node_show_prints_status_config_and_metrics() {
     assert_eq!(stdout(&run_against(&server, &["node", "show", "--metrics"])), "# EOF\n");
     let unknown_node = run_against(&server, &["node", "show", "nobody"]);
     assert_eq!(exit_code(&unknown_node), 2, "{}", stderr(&unknown_node));
-    server.control.lock().placement.is_old = true;
+    server.control.lock().placement.is_old_version = true;
     let old = run_against(&server, &["node", "show"]);
     assert_eq!(exit_code(&old), 3);
     assert!(stderr(&old).contains("does not support this call"), "{}", stderr(&old));
@@ -48,7 +48,7 @@ fn top_prints_a_single_page_for_pipes() {
     let text = stdout(&page);
     assert!(text.contains("7 events, 70 B, 0.7 s old") && !text.contains('\x1b'), "{text}");
     assert!(text.lines().all(|line| line.chars().count() <= 80), "{text}");
-    server.control.lock().placement.is_old = true;
+    server.control.lock().placement.is_old_version = true;
     let old = run_against(&server, &["top", "--once"]);
     assert!(stdout(&old).contains("7 events, 70 B"), "{}", stderr(&old));
 }
@@ -110,7 +110,7 @@ fn check_warns_about_older_node_without_failing() {
     let server = FakeServer::start(64, 1);
     let healthy = run_against(&server, &["check", "--skip", "development,quorum"]);
     assert_eq!(exit_code(&healthy), 0, "{}{}", stdout(&healthy), stderr(&healthy));
-    server.control.lock().placement.is_old = true;
+    server.control.lock().placement.is_old_version = true;
     let old = run_against(&server, &["check", "--skip", "development,quorum"]);
     assert_eq!(exit_code(&old), 0, "{}{}", stdout(&old), stderr(&old));
     assert!(stdout(&old).starts_with("WARNING  node 1: runs version 0.1.0"), "{}", stdout(&old));

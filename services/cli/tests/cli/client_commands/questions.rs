@@ -4,7 +4,7 @@ use std::io::Write as _;
 use std::process::{Command, Stdio};
 
 use super::support::FakeServer;
-use super::{RunningCommand, run_against, exit_code, command, stdout_json};
+use super::{RunningCommand, command, exit_code, run_against, stdout_json};
 
 #[test]
 fn skips_prompt_without_terminal_but_honours_piped_no() {
@@ -39,7 +39,8 @@ fn skips_prompt_without_terminal_but_honours_piped_no() {
     }
     let script =
         r#"printf 'one\ntwo\n' | while read -r name; do "$0" stream delete "$name" --endpoint "$1"; done"#;
-    let loop_output = Command::new("sh").args(["-c", script, env!("CARGO_BIN_EXE_meridian"), &endpoint]).output();
+    let loop_output =
+        Command::new("sh").args(["-c", script, env!("CARGO_BIN_EXE_meridian"), &endpoint]).output();
     assert!(loop_output.unwrap().status.success());
     let streams = stdout_json(&run_against(&server, &["stream", "list", "--json"]));
     let remaining: Vec<&str> =

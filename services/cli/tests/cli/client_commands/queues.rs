@@ -7,7 +7,7 @@ use meridian_wire::v1::settlement::Outcome;
 use tempfile::TempDir;
 
 use super::support::FakeServer;
-use super::{RunningCommand, exit_code, command, stderr, path_str, wait_until};
+use super::{RunningCommand, command, exit_code, path_str, stderr, wait_until};
 
 const LEASE: Duration = Duration::from_secs(60);
 
@@ -26,8 +26,19 @@ fn reports_command_outcomes_even_after_ctrl_c() {
     let started_file = dir.path().join("begun");
     server.fill_queue("q", LEASE, ["good", "busy", "bad", "slow"]);
     let endpoint = server.endpoint();
-    let args =
-        ["queue", "work", "s", "q", "--endpoint", endpoint.as_str(), "--", "sh", "-c", SCRIPT, path_str(&started_file)];
+    let args = [
+        "queue",
+        "work",
+        "s",
+        "q",
+        "--endpoint",
+        endpoint.as_str(),
+        "--",
+        "sh",
+        "-c",
+        SCRIPT,
+        path_str(&started_file),
+    ];
     let mut worker = RunningCommand::start(command(&args));
     wait_until("it has begun with the last one", || started_file.exists());
     worker.interrupt();

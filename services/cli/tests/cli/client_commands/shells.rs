@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use super::support::FakeServer;
-use super::{command, stderr, stdout, run, path_str};
+use super::{command, path_str, run, stderr, stdout};
 
 #[test]
 fn completes_matching_names() {
@@ -51,7 +51,10 @@ fn bash_completions(line: &str) -> Option<String> {
     let program = Path::new(env!("CARGO_BIN_EXE_meridian"));
     let path = format!("{}:{}", path_str(program.parent().unwrap()), std::env::var("PATH").unwrap());
     let mut bash = Command::new("bash");
-    bash.args(["-c", script, "bash", line, &current_word]).args(pieces).env("PATH", path).stdin(Stdio::null());
+    bash.args(["-c", script, "bash", line, &current_word])
+        .args(pieces)
+        .env("PATH", path)
+        .stdin(Stdio::null());
     Some(stdout(&bash.output().ok()?).trim_end().to_owned())
 }
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::{User, DevCluster};
+use super::{DevCluster, User};
 
 /// A stream's events in order, by partition and origin, without the fields that a restore does not preserve.
 type Events = BTreeMap<(u64, String), Vec<Value>>;
@@ -32,7 +32,10 @@ pub(super) fn assert_restored(before: &Events, after: &Events) {
     assert!(count(before) > 0);
     assert_eq!(count(before), count(after));
     for ((partition, _), events) in before {
-        let restored = after.iter().filter(|((other_partition, _), _)| other_partition == partition).flat_map(|(_, events)| events);
+        let restored = after
+            .iter()
+            .filter(|((other_partition, _), _)| other_partition == partition)
+            .flat_map(|(_, events)| events);
         let matching: Vec<&Value> = restored.filter(|event| events.contains(event)).collect();
         assert_eq!(matching, events.iter().collect::<Vec<_>>(), "partition {partition}");
     }
@@ -50,7 +53,9 @@ pub(super) fn publish(user: &User, stream: &str, numbers: std::ops::Range<u32>, 
     });
     let file = user.0.path().join("events.ndjson");
     std::fs::write(&file, lines.collect::<String>()).unwrap();
-    user.run_ok(&format!("publish {stream} --with-metadata --file events.ndjson --batch-bytes 1KiB {target}"));
+    user.run_ok(&format!(
+        "publish {stream} --with-metadata --file events.ndjson --batch-bytes 1KiB {target}"
+    ));
 }
 
 pub(super) fn json(text: &str) -> Value {
@@ -95,9 +100,13 @@ fn incremental_backup_verifies_and_restores() {
     // A principal that can only consume backs up the events, and is told what is missing.
     user.run_ok(&format!("grant create service:billing consumer cluster {cluster}"));
     user.run_ok(&format!("api-key create service:billing --file billing.key {cluster}"));
-    let limited_backup = json(&user.run_ok(&format!("backup create theirs --json --api-key-file billing.key {us}")));
+    let limited_backup =
+        json(&user.run_ok(&format!("backup create theirs --json --api-key-file billing.key {us}")));
     assert_eq!(limited_backup["events"], 520);
-    assert!(limited_backup["lacking"][0].as_str().unwrap().contains("only a cluster owner"), "{limited_backup}");
+    assert!(
+        limited_backup["lacking"][0].as_str().unwrap().contains("only a cluster owner"),
+        "{limited_backup}"
+    );
 
     // Streams that the key cannot see survive pruning, but the backup is reported as incomplete.
     user.run_ok(&format!("grant delete service:billing consumer cluster {cluster}"));
@@ -109,7 +118,10 @@ fn incremental_backup_verifies_and_restores() {
     );
     user.run_ok("backup prune theirs --keep-last 1 --yes");
     let after_prune = json(&user.run_ok("backup verify theirs --json"));
-    assert_eq!((&after_prune["backup"], &after_prune["streams"], &after_prune["events"]), (&2.into(), &2.into(), &520.into()));
+    assert_eq!(
+        (&after_prune["backup"], &after_prune["streams"], &after_prune["events"]),
+        (&2.into(), &2.into(), &520.into())
+    );
 
     // Only new events are stored, whichever region they are read from.
     let (stored, orders) = (list_packs(&backups), read_events(&user, "orders", &us));
@@ -249,7 +261,8 @@ fn restores_large_event_after_size_limit_is_lowered() {
             json(&user.run_ok(&format!("backup restore backups --stream big --as {name} --json {us}")));
         assert_eq!(restored["published"], 5, "{restored}");
         assert!(read_events(&user, name, &us).values().eq(before.values()), "{name} has other events");
-        let labels = |stream: &str| json(&user.run_ok(&format!("stream get {stream} --json {us}")))["labels"].clone();
+        let labels =
+            |stream: &str| json(&user.run_ok(&format!("stream get {stream} --json {us}")))["labels"].clone();
         assert_eq!(labels(name), labels("big"));
     }
     dev.stop();

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::backup::{json, publish};
-use super::{User, DevCluster, clock};
+use super::{DevCluster, User, clock};
 
 /// A cent for each byte, so that a few events cost something.
 const CARD: &str = r#"currency = "EUR"
@@ -111,7 +111,9 @@ fn an_invoice_is_sealed_replayed_explained_and_corrected() {
     let usage = operator
         .wait_for("usage --by tenant", |usage| usage["sealed_through_ms"].as_u64() > Some(now + 1000));
     let usage_of = |tenant: &str, meter: &str| {
-        parse_digits(&usage["rows"].as_array().unwrap().iter().find(|row| row["tenant"] == tenant).unwrap()[meter])
+        parse_digits(
+            &usage["rows"].as_array().unwrap().iter().find(|row| row["tenant"] == tenant).unwrap()[meter],
+        )
     };
     let (shop, lab) = (usage_of("shop", "ingress"), usage_of("lab", "ingress"));
     assert!(shop > lab && lab > 0, "{usage}");
@@ -172,7 +174,11 @@ fn an_invoice_is_sealed_replayed_explained_and_corrected() {
         operator.run_json("invoice explain INV-000001 1 --limit 10000 --at-node --api-key-file erp.key"),
         explained
     );
-    operator.assert_exit("invoice credit INV-000001 --reason mine --api-key-file erp.key", 3, "PERMISSION_DENIED");
+    operator.assert_exit(
+        "invoice credit INV-000001 --reason mine --api-key-file erp.key",
+        3,
+        "PERMISSION_DENIED",
+    );
 
     operator.run_ok("invoice show INV-000001 --out invoice.pdf");
     assert!(std::fs::read(operator.user.0.path().join("invoice.pdf")).unwrap().starts_with(b"%PDF-"));
@@ -194,13 +200,19 @@ fn an_invoice_is_sealed_replayed_explained_and_corrected() {
     operator.run_ok(&format!("backup create {backups} --region us"));
     let invoice = operator.run_json("invoice show INV-000001");
     operator.dev.stop();
-    let from_backup = |command: &str, extra_args: &str| operator.user.run_ok(&format!("backup {command} {backups} {extra_args}"));
+    let from_backup = |command: &str, extra_args: &str| {
+        operator.user.run_ok(&format!("backup {command} {backups} {extra_args}"))
+    };
     assert_eq!(json(&from_backup("invoice", "INV-000001 --json")), invoice);
     assert_eq!(from_backup("invoices", "--json").lines().count(), 2);
     assert_eq!(parse_digits(&json(&from_backup("usage", "--tenant lab --json"))["rows"][0]["ingress"]), lab);
     let new_operator = Operator::start();
     new_operator.assert_exit(&format!("backup restore {backups} --region us"), 0, "INV-000002 and CN-000002");
-    new_operator.assert_exit(&format!("backup restore {backups} --region us"), 0, "commitments and credits continue");
+    new_operator.assert_exit(
+        &format!("backup restore {backups} --region us"),
+        0,
+        "commitments and credits continue",
+    );
     assert_eq!(new_operator.run_json(seal)["sealed"][0]["number"], "INV-000002");
     assert_eq!(new_operator.run_json("invoice replay INV-000002")["same"], true);
 }

@@ -9,7 +9,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::backup::json;
-use super::{READY_TIMEOUT, User, DevCluster};
+use super::{DevCluster, READY_TIMEOUT, User};
 
 /// A running `consume --group` or `queue work` process, killed when dropped.
 pub struct Member {

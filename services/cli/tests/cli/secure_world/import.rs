@@ -6,7 +6,7 @@ use tempfile::TempDir;
 
 use super::backup::json;
 use super::groups::{Member, publish, wait_until};
-use super::{User, DevCluster};
+use super::{DevCluster, User};
 
 #[test]
 fn imports_topic_and_group_exactly_once_despite_restarts() {
@@ -30,7 +30,8 @@ fn imports_topic_and_group_exactly_once_despite_restarts() {
     let import = format!("{kafka} --command-config good --topic orders --rename orders=copy --json");
     // Reads each partition's events in order, without the fields that an import changes.
     let events = |stream: &str, extra_args: &str| {
-        let printed_events = user.run_ok(&format!("consume {stream} --until-caught-up --with-metadata {us}{extra_args}"));
+        let printed_events =
+            user.run_ok(&format!("consume {stream} --until-caught-up --with-metadata {us}{extra_args}"));
         let event =
             |row: Value| ["partition", "key", "value", "timestamp"].map(|field| row[field].to_string());
         let mut events: Vec<_> = printed_events.lines().map(json).map(event).collect();
@@ -83,7 +84,11 @@ fn imports_topic_and_group_exactly_once_despite_restarts() {
     let last_json = |printed: String| json(printed.lines().last().unwrap());
     let final_status = last_json(user.run_ok(&format!("{import} --until-caught-up --global-groups bill.*")));
     assert_eq!(json(&user.run_ok(&format!("group describe copy billing --json {us}")))["scope"], "global");
-    assert_eq!((&final_status["copied"], &final_status["groups"][0]["state"]), (&170.into(), &"ready".into()), "{final_status}");
+    assert_eq!(
+        (&final_status["copied"], &final_status["groups"][0]["state"]),
+        (&170.into(), &"ready".into()),
+        "{final_status}"
+    );
     let copied = events("copy", "");
     assert!(copied.iter().flatten().all(|field| field != "null"), "{:?}", copied[0]);
     assert_eq!(copied, events("orders", ""));

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-use super::backup::{assert_restored, read_events, json, publish};
-use super::{User, DevCluster};
+use super::backup::{assert_restored, json, publish, read_events};
+use super::{DevCluster, User};
 
 /// A SeaweedFS server on loopback, killed when dropped.
 struct Store {

@@ -8,7 +8,7 @@ use tempfile::TempDir;
 
 use super::backup::json;
 use super::groups::{Member, publish, wait_until};
-use super::{User, DevCluster};
+use super::{DevCluster, User};
 
 /// The worker's handler. It waits for the file `go`, then prints its event, or fails for event 77.
 const HANDLER_SCRIPT: &str = r#"event=$(cat)
@@ -64,7 +64,8 @@ fn two_workers_share_queue_and_dead_letter_is_redriven() {
     wait_until("nothing is left to do", || describe()["lag"]["events"] == 0);
     assert_eq!(describe()["queue"]["dead"], 1);
     assert_eq!(explain(), "in the dead-letter queue: 2 attempts failed, last reason: no such customer\n");
-    let dead_letter = json(&user.run_ok(&format!("consume orders.mails.dead --with-metadata --limit 1 {us}")));
+    let dead_letter =
+        json(&user.run_ok(&format!("consume orders.mails.dead --with-metadata --limit 1 {us}")));
     assert_eq!(dead_letter["value"], poison_event["value"]);
     let all = handled([&first, &second]);
     assert_eq!((all.len(), all.iter().collect::<BTreeSet<_>>().len()), (99, 99), "none was done twice");

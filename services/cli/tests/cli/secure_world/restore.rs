@@ -7,7 +7,7 @@ use tempfile::TempDir;
 
 use super::backup::json;
 use super::groups::wait_until;
-use super::{User, DevCluster};
+use super::{DevCluster, User};
 
 const US: &str = "--cluster data/cluster.json --region us";
 const EU: &str = "--cluster data/cluster.json --region eu";
@@ -123,7 +123,8 @@ fn groups_and_queues_of_all_regions_continue_where_they_were() {
 #[test]
 fn a_restore_runs_again_after_its_queues_have_rewritten_their_dead_letters() {
     let (user, _dev) = start();
-    let dead_letter_count = || user.run_ok(&format!("consume orders.mails.dead --until-latest {US}")).lines().count();
+    let dead_letter_count =
+        || user.run_ok(&format!("consume orders.mails.dead --until-latest {US}")).lines().count();
     user.run_ok(&format!("stream create orders --partitions 1 {US}"));
     user.run_ok(&format!("queue create orders mails --max-tries 1 {US}"));
     put(&user, 0..2, "\"reject\"", US);

@@ -54,7 +54,9 @@ fn webhook_receives_usage_and_invoice() {
         listener.local_addr().unwrap()
     );
     let server_state = hook.clone();
-    std::thread::spawn(move || listener.incoming().flatten().for_each(|stream| handle_request(&stream, &server_state)));
+    std::thread::spawn(move || {
+        listener.incoming().flatten().for_each(|stream| handle_request(&stream, &server_state))
+    });
     let secret = format!("whsec_{}", "a".repeat(32));
     for (name, text) in [("sinks.toml", sinks.as_str()), ("erp.secret", &secret), ("list.toml", CARD)] {
         meridian_files::replace(&user.0.path().join(name), text.as_bytes(), Readers::Owner).unwrap();
@@ -91,7 +93,8 @@ fn webhook_receives_usage_and_invoice() {
     };
     run_ok("invoice seal acme --month this --early --yes");
 
-    let sink = |line: &str| with_cluster(&format!("sink {line} --config sinks.toml --api-key-file sinks.key"));
+    let sink =
+        |line: &str| with_cluster(&format!("sink {line} --config sinks.toml --api-key-file sinks.key"));
     assert!(user.run_ok(&sink("check")).contains("accepted a signed event"));
     hook.lock().is_down = true;
     let failed = user.run(&sink("run --once --timeout 3s"));

@@ -90,7 +90,10 @@ fn rejects_wrong_counts() {
         error_with_field(LAST_OFFSET_DELTA, &1i32.to_be_bytes()),
         BatchError::LastOffsetDelta { delta: 1, events: 1 }
     );
-    assert_eq!(error_with_field(RECORDS_COUNT, &2i32.to_be_bytes()), BatchError::LastOffsetDelta { delta: 0, events: 2 });
+    assert_eq!(
+        error_with_field(RECORDS_COUNT, &2i32.to_be_bytes()),
+        BatchError::LastOffsetDelta { delta: 0, events: 2 }
+    );
 }
 
 #[test]
@@ -163,10 +166,22 @@ fn rejects_invalid_lengths() {
     assert_eq!(record_fault(&length_prefixed(&[0, 0, 0, 1, 1])), CutShort("count of headers"));
     assert_eq!(record_fault(&length_prefixed(&[0, 0, 0, 1, 1, 0, 9])), Tail(1));
     assert_eq!(record_fault(&length_prefixed(&[1, 0, 0, 1, 1, 0])), RecordFault::Attributes(1));
-    assert_eq!(record_fault(&length_prefixed(&[0, 0, 0, 3, 1, 0])), Negative { field: "key length", length: -2 });
-    assert_eq!(record_fault(&length_prefixed(&[0, 0, 0, 1, 5, 0])), Negative { field: "value length", length: -3 });
-    assert_eq!(record_fault(&length_prefixed(&[0, 0, 0, 8, 1, 0])), Beyond { field: "key length", length: 4, left: 2 });
-    assert_eq!(record_fault(&length_prefixed(&[0, 0, 0, 1, 1, 1])), Negative { field: "count of headers", length: -1 });
+    assert_eq!(
+        record_fault(&length_prefixed(&[0, 0, 0, 3, 1, 0])),
+        Negative { field: "key length", length: -2 }
+    );
+    assert_eq!(
+        record_fault(&length_prefixed(&[0, 0, 0, 1, 5, 0])),
+        Negative { field: "value length", length: -3 }
+    );
+    assert_eq!(
+        record_fault(&length_prefixed(&[0, 0, 0, 8, 1, 0])),
+        Beyond { field: "key length", length: 4, left: 2 }
+    );
+    assert_eq!(
+        record_fault(&length_prefixed(&[0, 0, 0, 1, 1, 1])),
+        Negative { field: "count of headers", length: -1 }
+    );
     assert_eq!(record_fault(&length_prefixed(&[0, 0, 0, 1, 1, 4])), CutShort("length of a header's key"));
     assert_eq!(
         record_fault(&length_prefixed(&[0, 0, 0, 1, 1, 2, 1, 1])),

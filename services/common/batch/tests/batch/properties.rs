@@ -1,6 +1,8 @@
 //! Properties that must hold for every batch.
 
-use crate::common::{MINIMAL_RECORD, build, codecs, events, producers, raw_batch, sample_batch, sample_events, seal};
+use crate::common::{
+    MINIMAL_RECORD, build, codecs, events, producers, raw_batch, sample_batch, sample_events, seal,
+};
 use bytes::Bytes;
 use meridian_batch::layout::{ATTRIBUTES, BATCH_LENGTH, CRC, LEADER_EPOCH, MAGIC, MAX_TIMESTAMP};
 use meridian_batch::{

@@ -106,7 +106,11 @@ fn extracts_subject_names() {
 #[test]
 fn reports_expiry_in_last_fifth_of_lifetime() {
     let pki = Pki::new();
-    pki.issue_for("x", &Subject::Service("b".to_owned()), Validity { from: ago(4 * DAY), until: from_now(DAY) });
+    pki.issue_for(
+        "x",
+        &Subject::Service("b".to_owned()),
+        Validity { from: ago(4 * DAY), until: from_now(DAY) },
+    );
     let names = CertificateNames::from_file(&pki.path("x.crt")).unwrap();
     let minute = Duration::from_secs(60);
     assert_eq!(names.remaining_if_expiring(SystemTime::now() - minute), None);
@@ -119,8 +123,7 @@ fn reloaded_ca_issues_certificates() {
     let pki = Pki::new();
     let reloaded = Authority::read(&pki.path("ca.crt"), &pki.path("ca.key")).unwrap();
     let issued = reloaded.issue(&Subject::Service("billing".to_owned()), Validity::lasting(DAY)).unwrap();
-    let files =
-        TlsFiles { ca: Some(pki.path("ca.crt")), ..issued.write(pki.dir.path(), "later").unwrap() };
+    let files = TlsFiles { ca: Some(pki.path("ca.crt")), ..issued.write(pki.dir.path(), "later").unwrap() };
     ClientTls::read(files).unwrap();
     assert_eq!(
         CertificateNames::from_file(&pki.path("later.crt")).unwrap().uris,
@@ -129,7 +132,8 @@ fn reloaded_ca_issues_certificates() {
     pki.server();
     let mismatch = Authority::read(&pki.path("ca.crt"), &pki.path("server.key")).err().unwrap().to_string();
     assert_contains_all(&mismatch, &["server.key is not the private key for", "ca.crt"]);
-    let not_a_ca = Authority::read(&pki.path("server.crt"), &pki.path("server.key")).err().unwrap().to_string();
+    let not_a_ca =
+        Authority::read(&pki.path("server.crt"), &pki.path("server.key")).err().unwrap().to_string();
     assert_contains_all(&not_a_ca, &["server.crt: is not a CA"]);
     assert!(Authority::new("Example Inc.", Validity::lasting(DAY)).is_err());
 }
@@ -146,7 +150,8 @@ fn ca_validity_bounds_issued_certificates() {
 
     let started = SystemTime::now();
     for invalid_ca in [ca(ago(3 * DAY), ago(DAY)), ca(from_now(DAY), from_now(3 * DAY))] {
-        let error = invalid_ca.issue(&billing, week).err().expect("the CA should not issue certificates").to_string();
+        let error =
+            invalid_ca.issue(&billing, week).err().expect("the CA should not issue certificates").to_string();
         assert_contains_all(&error, &["this CA is valid from ", " until ", "pki init"]);
         assert_reports_time(&error, started);
     }
@@ -197,7 +202,10 @@ fn reports_version_1_certificate() {
     let pki = Pki::new();
     let files = pki.server();
     write(&pki.path("server.crt"), include_str!("version_1.crt"));
-    assert_contains_all(&load_error(files), &["server.crt is an X.509 version 1 certificate", "subjectAltName"]);
+    assert_contains_all(
+        &load_error(files),
+        &["server.crt is an X.509 version 1 certificate", "subjectAltName"],
+    );
 }
 
 #[tokio::test]
@@ -213,7 +221,10 @@ async fn a_ca_used_as_a_leaf_fails_the_check_and_the_handshake() {
     // The listener still starts, because some clients accept a self-signed certificate of this kind.
     let server = ServerTls::read(Audience::Clients, files, false).unwrap();
     let (_, connected) = connect_pair(&server, &pki.client(), &host_identity("localhost")).await;
-    assert_contains_all(&connected.err().unwrap().to_string(), &["the server's certificate is a CA certificate"]);
+    assert_contains_all(
+        &connected.err().unwrap().to_string(),
+        &["the server's certificate is a CA certificate"],
+    );
 }
 
 #[tokio::test]

@@ -19,7 +19,8 @@ async fn client_and_server_exchange_data() {
     let caller = accepted.unwrap().certificate().unwrap().names().principal();
     assert_eq!(caller.as_deref(), Some("service:billing"));
     let operators = ServerTls::read(Audience::Operators, pki.server(), false).unwrap();
-    let (_accepted, connected) = connect_pair(&operators, &pki.client().for_http1(), &host_identity("localhost")).await;
+    let (_accepted, connected) =
+        connect_pair(&operators, &pki.client().for_http1(), &host_identity("localhost")).await;
     assert!(!connected.unwrap().is_http2());
 }
 
@@ -27,10 +28,15 @@ async fn client_and_server_exchange_data() {
 async fn rejects_wrong_host_and_untrusted_server() {
     let (pki, other_pki) = (Pki::new(), Pki::new());
     let server = client_listener(pki.server());
-    let (server_error, client_error) = rejection_messages(&server, &pki.client(), &host_identity("eu.example.com")).await;
-    assert_contains_all(&client_error, &["the server's certificate is for localhost, 127.0.0.1, not for eu.example.com"]);
+    let (server_error, client_error) =
+        rejection_messages(&server, &pki.client(), &host_identity("eu.example.com")).await;
+    assert_contains_all(
+        &client_error,
+        &["the server's certificate is for localhost, 127.0.0.1, not for eu.example.com"],
+    );
     assert_contains_all(&server_error, &["the remote side refused", "issued for another host"]);
-    let (server_error, client_error) = rejection_messages(&server, &other_pki.client(), &host_identity("localhost")).await;
+    let (server_error, client_error) =
+        rejection_messages(&server, &other_pki.client(), &host_identity("localhost")).await;
     assert_contains_all(
         &client_error,
         &["the server's certificate is signed by an unknown CA, which is not among the CAs in", "ca.crt"],
@@ -49,7 +55,8 @@ async fn client_on_peer_port_gets_clear_error() {
         assert_contains_all(&client_error, &expected);
     }
     let (client_io, server_io) = duplex(64 * 1024);
-    let probed = tokio::join!(peers.accept(server_io, client_address()), crate::probe(client_io, "localhost")).1;
+    let probed =
+        tokio::join!(peers.accept(server_io, client_address()), crate::probe(client_io, "localhost")).1;
     assert_contains_all(&probed.err().unwrap().to_string(), &expected);
 }
 
@@ -62,15 +69,20 @@ async fn rejects_expired_and_future_certificates() {
     let started = SystemTime::now();
     for (validity, expected) in [(past, "expired at "), (future, "is not valid before ")] {
         let server = client_listener(pki.issue_for("server", &subject, validity));
-        let (server_error, client_error) = rejection_messages(&server, &pki.client(), &host_identity("localhost")).await;
+        let (server_error, client_error) =
+            rejection_messages(&server, &pki.client(), &host_identity("localhost")).await;
         assert_contains_all(&client_error, &["the server's certificate ", expected, "clock"]);
         assert_reports_time(&client_error, started);
         assert_contains_all(&server_error, &["expired or not yet valid"]);
         // A client with an invalid certificate fails before the handshake.
         let client = ClientTls::read(pki.issue_for("client", &Subject::Service("b".to_owned()), validity));
         let (client_io, _server_io) = duplex(1024);
-        let local_error = client.unwrap().connect(client_io, &host_identity("localhost")).await.err().unwrap().to_string();
-        assert_contains_all(&local_error, &["the certificate in ", "client.crt", expected, " (the local clock reads "]);
+        let local_error =
+            client.unwrap().connect(client_io, &host_identity("localhost")).await.err().unwrap().to_string();
+        assert_contains_all(
+            &local_error,
+            &["the certificate in ", "client.crt", expected, " (the local clock reads "],
+        );
     }
 }
 
@@ -91,8 +103,12 @@ async fn nodes_authenticate_each_other() {
     let foreign_node = NodeName { cluster: ClusterUuid(Uuid::from_u128(6)), ..node(1) };
     let files = pki.issue("elsewhere", &Subject::Node(foreign_node));
     let foreign = ServerTls::read(Audience::Nodes(foreign_node), files, false).unwrap();
-    let (server_error, client_error) = rejection_messages(&two, &foreign.dialer(), &ServerIdentity::Node(node(2))).await;
-    assert_contains_all(&server_error, &["the client's certificate belongs to node 1 of cluster", "but this is cluster"]);
+    let (server_error, client_error) =
+        rejection_messages(&two, &foreign.dialer(), &ServerIdentity::Node(node(2))).await;
+    assert_contains_all(
+        &server_error,
+        &["the client's certificate belongs to node 1 of cluster", "but this is cluster"],
+    );
     assert_contains_all(&client_error, &["is not valid for this port"]);
 }
 
@@ -100,33 +116,46 @@ async fn nodes_authenticate_each_other() {
 async fn node_and_client_certificates_are_not_interchangeable() {
     let pki = Pki::new();
     let (peers, server) = (pki.node(2), client_listener(pki.server()));
-    let (server_error, client_error) = rejection_messages(&peers, &pki.client(), &ServerIdentity::Node(node(2))).await;
-    assert_contains_all(&server_error, &["presented no certificate, but mutual TLS is required", "tls.peer_cert"]);
+    let (server_error, client_error) =
+        rejection_messages(&peers, &pki.client(), &ServerIdentity::Node(node(2))).await;
+    assert_contains_all(
+        &server_error,
+        &["presented no certificate, but mutual TLS is required", "tls.peer_cert"],
+    );
     assert_contains_all(&client_error, &["the remote side refused", "requires a client certificate"]);
     let service = ClientTls::read(pki.issue("billing", &Subject::Service("billing".to_owned()))).unwrap();
-    let (server_error, client_error) = rejection_messages(&peers, &service, &ServerIdentity::Node(node(2))).await;
+    let (server_error, client_error) =
+        rejection_messages(&peers, &service, &ServerIdentity::Node(node(2))).await;
     assert_contains_all(
         &server_error,
         &["the client's certificate is for service:billing, but this listener accepts only nodes"],
     );
     assert_contains_all(&client_error, &["node certificates are for peer listeners"]);
     let as_client = ClientTls::read(pki.issue("node-1", &Subject::Node(node(1)))).unwrap();
-    let (server_error, client_error) = rejection_messages(&server, &as_client, &host_identity("localhost")).await;
-    assert_contains_all(&server_error, &["the client's certificate belongs to node 1", "valid only on the peer listener"]);
+    let (server_error, client_error) =
+        rejection_messages(&server, &as_client, &host_identity("localhost")).await;
+    assert_contains_all(
+        &server_error,
+        &["the client's certificate belongs to node 1", "valid only on the peer listener"],
+    );
     assert_contains_all(&client_error, &["node certificates are for peer listeners"]);
     let other_pki = Pki::new();
     let untrusted_client = ClientTls::read(TlsFiles {
         ca: Some(pki.path("ca.crt")),
         ..other_pki.issue("s", &Subject::Service("billing".to_owned()))
     });
-    let (server_error, _) = rejection_messages(&server, &untrusted_client.unwrap(), &host_identity("localhost")).await;
+    let (server_error, _) =
+        rejection_messages(&server, &untrusted_client.unwrap(), &host_identity("localhost")).await;
     assert_contains_all(
         &server_error,
         &["the client's certificate is signed by an unknown CA, which is not among the CAs in"],
     );
     let as_server = ClientTls::read(pki.server()).unwrap();
     let (server_error, _) = rejection_messages(&server, &as_server, &host_identity("localhost")).await;
-    assert_contains_all(&server_error, &["the client's certificate has the wrong extended key usage", "clientAuth"]);
+    assert_contains_all(
+        &server_error,
+        &["the client's certificate has the wrong extended key usage", "clientAuth"],
+    );
 }
 
 /// Sends `request` in plaintext, and returns the server's result and the bytes that it sent back.
@@ -138,7 +167,8 @@ async fn plaintext_exchange(server: &ServerTls, request: &[u8]) -> (Result<(), T
         client_io.read_to_end(&mut response).await.unwrap();
         response
     };
-    let (accepted, response) = tokio::join!(async { server.accept(server_io, client_address()).await.map(drop) }, response);
+    let (accepted, response) =
+        tokio::join!(async { server.accept(server_io, client_address()).await.map(drop) }, response);
     (accepted, response)
 }
 
@@ -166,7 +196,8 @@ async fn plain_text_on_a_tls_port_is_answered_in_plain_text() {
 async fn tls_on_plaintext_port_is_reported_at_both_ends() {
     let pki = Pki::new();
     let plain = ServerTls::disabled(Audience::Clients);
-    let (server_error, client_error) = rejection_messages(&plain, &pki.client(), &host_identity("localhost")).await;
+    let (server_error, client_error) =
+        rejection_messages(&plain, &pki.client(), &host_identity("localhost")).await;
     assert_contains_all(&server_error, &["TLS on a plaintext port", "give this listener a certificate"]);
     assert_contains_all(&client_error, &["responded in plaintext, not TLS"]);
 }

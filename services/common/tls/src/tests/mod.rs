@@ -1,8 +1,8 @@
 //! TLS tests with generated certificates and in-memory connections.
 
-mod reload;
 mod files;
 mod handshakes;
+mod reload;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -14,8 +14,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
 use uuid::Uuid;
 
 use crate::{
-    Audience, Authority, CertificateNames, ClientTls, MaybeTlsStream, NodeName, ServerTls, Subject, TlsError,
-    TlsFiles, Validity, ServerIdentity,
+    Audience, Authority, CertificateNames, ClientTls, MaybeTlsStream, NodeName, ServerIdentity, ServerTls,
+    Subject, TlsError, TlsFiles, Validity,
 };
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -92,14 +92,22 @@ fn client_listener(files: TlsFiles) -> ServerTls {
 type ConnectResult = Result<MaybeTlsStream<DuplexStream>, TlsError>;
 
 /// Opens a connection and returns the server's and the client's result.
-async fn connect_pair(server: &ServerTls, client: &ClientTls, identity: &ServerIdentity) -> (ConnectResult, ConnectResult) {
+async fn connect_pair(
+    server: &ServerTls,
+    client: &ClientTls,
+    identity: &ServerIdentity,
+) -> (ConnectResult, ConnectResult) {
     let (client_io, server_io) = duplex(64 * 1024);
     tokio::join!(server.accept(server_io, client_address()), client.connect(client_io, identity))
 }
 
 /// Returns the server's and the client's error for a failed handshake. The client often sees its error only on the
 /// first read.
-async fn rejection_messages(server: &ServerTls, client: &ClientTls, identity: &ServerIdentity) -> (String, String) {
+async fn rejection_messages(
+    server: &ServerTls,
+    client: &ClientTls,
+    identity: &ServerIdentity,
+) -> (String, String) {
     let (accepted, connected) = connect_pair(server, client, identity).await;
     let client_error = match connected {
         Ok(mut stream) => stream.read_u8().await.unwrap_err().to_string(),

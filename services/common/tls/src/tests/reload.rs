@@ -113,7 +113,8 @@ async fn revocation_closes_and_blocks_connections() {
     assert_eq!(two.refresh(), Ok(true));
     assert_contains_all(&close_reason(&mut from_one).await, &["the client's certificate is revoked"]);
     assert_contains_all(&close_reason(&mut to_three).await, &["the server's certificate is revoked"]);
-    let (server_error, client_error) = rejection_messages(&two, &one.dialer(), &ServerIdentity::Node(node(2))).await;
+    let (server_error, client_error) =
+        rejection_messages(&two, &one.dialer(), &ServerIdentity::Node(node(2))).await;
     assert_contains_all(&server_error, &["the client's certificate is revoked; issue a new certificate"]);
     assert_contains_all(&client_error, &["the presented certificate is revoked"]);
     let (_, client_error) = rejection_messages(&three, &two.dialer(), &ServerIdentity::Node(node(3))).await;
@@ -126,7 +127,8 @@ async fn a_connection_ends_when_its_certificate_expires() {
     let pki = Pki::new();
     let server = client_listener(pki.server());
     let short_validity = Validity { from: ago(DAY), until: from_now(Duration::from_millis(1500)) };
-    let client = ClientTls::read(pki.issue_for("billing", &Subject::Service("billing".to_owned()), short_validity));
+    let client =
+        ClientTls::read(pki.issue_for("billing", &Subject::Service("billing".to_owned()), short_validity));
     let (accepted, connected) = connect_pair(&server, &client.unwrap(), &host_identity("localhost")).await;
     let (mut accepted, mut connected) = (accepted.unwrap(), connected.unwrap());
     ping_pong(&mut connected, &mut accepted).await.unwrap();

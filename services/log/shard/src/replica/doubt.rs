@@ -18,7 +18,7 @@
 
 use meridian_types::{LeaderEpoch, Seq};
 
-use super::{ShardKind, Replica, Role};
+use super::{Replica, Role, ShardKind};
 use crate::Effect;
 
 /// The first seq that is in doubt, and the progress of recovery.
@@ -43,7 +43,8 @@ enum Stage {
 impl Replica {
     /// Marks the frames starting at `from` as possibly missing or stale.
     pub fn set_doubt(&mut self, from: Seq) {
-        let doubt = self.doubt.get_or_insert(Doubt { from, knows_latest_epoch: false, stage: Stage::Unwritten });
+        let doubt =
+            self.doubt.get_or_insert(Doubt { from, knows_latest_epoch: false, stage: Stage::Unwritten });
         doubt.from = doubt.from.min(from);
     }
 

@@ -309,7 +309,8 @@ impl SimCluster {
         match event {
             Event::Replica(message) => {
                 let applied_point = self.nodes[to].replica.required_lookup(&message).map(|(seq, epoch)| {
-                    let is_candidate = |frame: &&Frame| frame.header.seq <= seq && frame.header.log_epoch <= epoch;
+                    let is_candidate =
+                        |frame: &&Frame| frame.header.seq <= seq && frame.header.log_epoch <= epoch;
                     self.nodes[to].log.iter().rev().find(is_candidate).map_or(LogPoint::START, point)
                 });
                 self.step(to, Input::PeerMessage { node: from, message, applied_point });
@@ -357,10 +358,12 @@ impl SimCluster {
             }
             10..=19 if !has_leader => {
                 let has_majority = |candidate: &FenceReply| {
-                    let not_ahead = self.fence_replies.values().filter(|a| !a.in_doubt && a.end <= candidate.end);
+                    let not_ahead =
+                        self.fence_replies.values().filter(|a| !a.in_doubt && a.end <= candidate.end);
                     not_ahead.count() + (NODES / 2 + 1) > NODES
                 };
-                let best = self.fence_replies.iter().filter(|(_, reply)| !reply.in_doubt && has_majority(reply));
+                let best =
+                    self.fence_replies.iter().filter(|(_, reply)| !reply.in_doubt && has_majority(reply));
                 if let Some((leader, reply)) = best.max_by_key(|(_, reply)| reply.end) {
                     let (epoch, boot) = (self.latest_epoch, Boot(reply.boot));
                     self.elections.push(Election { epoch, leader: *leader, boot, set: Self::replica_set() });
@@ -404,7 +407,8 @@ impl SimCluster {
                 _ => {
                     // Rarely damage a second node: with two of three in doubt, no election can succeed, which is
                     // correct but tests little.
-                    let is_intact = |(i, node): (usize, &Node)| i == index || node.replica.doubt_from().is_none();
+                    let is_intact =
+                        |(i, node): (usize, &Node)| i == index || node.replica.doubt_from().is_none();
                     let others_intact = self.nodes.iter().enumerate().all(is_intact);
                     let damage = if others_intact { 0.6 } else { 0.01 };
                     let damage = self.rng.random_bool(damage);
@@ -427,7 +431,14 @@ fn leader_has_all_committed_frames_despite_log_loss() {
     }
     println!("{coverage:?}");
     if fixed_seed.is_none() {
-        let counts = [coverage.damaged, coverage.promise_lost, coverage.doubts, coverage.doubts_cleared, coverage.elected, coverage.committed];
+        let counts = [
+            coverage.damaged,
+            coverage.promise_lost,
+            coverage.doubts,
+            coverage.doubts_cleared,
+            coverage.elected,
+            coverage.committed,
+        ];
         assert!(counts.into_iter().all(|count| count > SEEDS), "{coverage:?}");
         assert!(coverage.lost_committed > SEEDS / 4 && coverage.led_after_doubt > SEEDS / 4, "{coverage:?}");
     }

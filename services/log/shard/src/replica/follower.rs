@@ -4,9 +4,9 @@
 use meridian_storage::Frame;
 use meridian_types::{LeaderEpoch, NodeId, Seq, SetVersion};
 
-use super::{ShardKind, Replica, Role};
+use super::{Replica, Role, ShardKind};
 use crate::message::{LogPoint, Message};
-use crate::{ReplicationError, Effect, Election, invariants};
+use crate::{Effect, Election, ReplicationError, invariants};
 
 #[derive(Debug)]
 pub(super) struct Follower {
@@ -102,11 +102,11 @@ impl Replica {
     /// Returns the probed point, if this replica is waiting for the response to `attempt` in `epoch`.
     fn pending_probe(&self, epoch: LeaderEpoch, attempt: u32) -> Option<LogPoint> {
         match &self.role {
-            Role::Follower(Follower { epoch: current_epoch, state: State::Probing { attempt: current_attempt, point }, .. })
-                if *current_epoch == epoch && *current_attempt == attempt =>
-            {
-                Some(*point)
-            }
+            Role::Follower(Follower {
+                epoch: current_epoch,
+                state: State::Probing { attempt: current_attempt, point },
+                ..
+            }) if *current_epoch == epoch && *current_attempt == attempt => Some(*point),
             _ => None,
         }
     }
@@ -141,7 +141,10 @@ impl Replica {
                 let committed = self.log.point(self.marks.committed).unwrap_or(self.log.base());
                 self.probe(committed, out);
             }
-            None => self.fail(ReplicationError::LeaderMissingFrame { seq: self.marks.committed.min(probed.seq) }, out),
+            None => self.fail(
+                ReplicationError::LeaderMissingFrame { seq: self.marks.committed.min(probed.seq) },
+                out,
+            ),
         }
     }
 
@@ -202,7 +205,9 @@ impl Replica {
     }
 
     pub(super) fn on_frames(&mut self, epoch: LeaderEpoch, frames: Vec<Frame>, out: &mut Vec<Effect>) {
-        if let Role::Follower(Follower { epoch: current_epoch, state: State::Probing { attempt, point }, .. }) = self.role
+        if let Role::Follower(Follower {
+            epoch: current_epoch, state: State::Probing { attempt, point }, ..
+        }) = self.role
             && current_epoch == epoch
             && frames
                 .first()
@@ -224,7 +229,9 @@ impl Replica {
                     Some(existing) if invariants::may_keep_frame(existing.matches(seq, chain)) => {
                         follower.matched_seq = follower.matched_seq.max(seq);
                     }
-                    Some(_) => return self.fail(ReplicationError::ChainMismatch { seq, last: self.end().seq }, out),
+                    Some(_) => {
+                        return self.fail(ReplicationError::ChainMismatch { seq, last: self.end().seq }, out);
+                    }
                 }
                 continue;
             }

@@ -26,7 +26,17 @@ impl Node {
         let replica = Replica::recover(SHARD, NodeId(id), Boot(1), kind, Recovery::default(), 16);
         let (volume, outbox, feeds, truncations) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         let (acked, confirmed_reads, faults) = (Vec::new(), Vec::new(), Vec::new());
-        Self { replica, volume, outbox, feeds, acked, confirmed_reads, faults, truncations, doubts: Vec::new() }
+        Self {
+            replica,
+            volume,
+            outbox,
+            feeds,
+            acked,
+            confirmed_reads,
+            faults,
+            truncations,
+            doubts: Vec::new(),
+        }
     }
 
     fn step(&mut self, input: Input) {
@@ -434,7 +444,10 @@ fn probe_trusts_committed_frame_before_flush() {
     };
     assert_eq!((index.seq, is_trusted), (Seq(2), true));
     // If the leader lacks the committed frame anyway, the follower faults.
-    nodes[1].receive(NodeId(1), Message::Mismatch { epoch: LeaderEpoch(1), attempt, leader_point: LogPoint::START });
+    nodes[1].receive(
+        NodeId(1),
+        Message::Mismatch { epoch: LeaderEpoch(1), attempt, leader_point: LogPoint::START },
+    );
     assert_eq!(nodes[1].faults, [ReplicationError::LeaderMissingFrame { seq: Seq(2) }]);
 }
 
@@ -502,7 +515,8 @@ fn replica_with_lost_promise_defers_fence_until_latest_epoch() {
     };
     for (latest_epoch, fence) in [(2, 2), (3, 2), (2, 4)] {
         damage_third_node(&mut nodes, 4);
-        nodes[2].replica = Replica::recover(SHARD, NodeId(3), Boot(2), ShardKind::Origin, Recovery::default(), 16);
+        nodes[2].replica =
+            Replica::recover(SHARD, NodeId(3), Boot(2), ShardKind::Origin, Recovery::default(), 16);
         for frame in &nodes[2].volume.clone() {
             nodes[2].replica.replay(frame).unwrap();
         }
@@ -510,8 +524,10 @@ fn replica_with_lost_promise_defers_fence_until_latest_epoch() {
         assert_eq!(count_effects(&mut nodes[2], Input::Fence { epoch: LeaderEpoch(fence) }), (0, false));
         nodes[2].elect(fence, 1);
         assert!(nodes[2].replica.awaits_latest_epoch() && nodes[2].replica.following().is_none());
-        let (promises, rejected) =
-            count_effects(&mut nodes[2], Input::LatestEpoch { epoch: LeaderEpoch(latest_epoch), never_led: false });
+        let (promises, rejected) = count_effects(
+            &mut nodes[2],
+            Input::LatestEpoch { epoch: LeaderEpoch(latest_epoch), never_led: false },
+        );
         assert_eq!(rejected, fence < latest_epoch, "{latest_epoch} {fence}");
         assert!(promises > 0 && !nodes[2].replica.awaits_latest_epoch());
         assert_eq!(nodes[2].replica.promised(), LeaderEpoch(latest_epoch.max(fence)));
@@ -530,7 +546,8 @@ fn reapplies_up_to_recovered_mark_within_intact_log() {
     for (doubt_from, applied_mark, through) in [(None, 3, 3), (None, 9, 4), (Some(3), 4, 2), (None, 0, 0)] {
         let mut nodes = cluster_with_commits(3);
         damage_third_node(&mut nodes, 4);
-        nodes[2].replica = Replica::recover(SHARD, NodeId(3), Boot(2), ShardKind::Origin, Recovery::default(), 16);
+        nodes[2].replica =
+            Replica::recover(SHARD, NodeId(3), Boot(2), ShardKind::Origin, Recovery::default(), 16);
         for frame in &nodes[2].volume.clone() {
             nodes[2].replica.replay(frame).unwrap();
         }

@@ -9,11 +9,14 @@ use meridian_types::{
     Hlc, Lane, LeaderEpoch, NodeId, Offset, Origin, Partition, Seq, SetVersion, StreamId, TenantId, Timestamp,
 };
 
-use super::{ShardKind, Replica, Role};
+use super::{Replica, Role, ShardKind};
 use crate::message::{LogPoint, Message};
 use crate::producers::ProducerKey;
 use crate::replica_set::QuorumTracker;
-use crate::{Ack, KeyPartitioning, Effect, Election, StoreRows, ProducerCache, Publish, Rejection, RequestId, SequenceCheck, invariants};
+use crate::{
+    Ack, Effect, Election, KeyPartitioning, ProducerCache, Publish, Rejection, RequestId, SequenceCheck,
+    StoreRows, invariants,
+};
 
 /// A publish whose frame is appended but not yet committed.
 #[derive(Clone, Copy, Debug)]
@@ -82,7 +85,12 @@ impl Leader {
         for batch in self.inherited.get(&key).into_iter().flatten() {
             // Applied batches are already in the state from the index.
             if batch.position.1 > applied {
-                self.producers.record_append((stream, partition), batch.producer, batch.events, batch.position);
+                self.producers.record_append(
+                    (stream, partition),
+                    batch.producer,
+                    batch.events,
+                    batch.position,
+                );
             }
         }
     }
@@ -184,8 +192,10 @@ impl Replica {
         if let Some(producer) = producer {
             match leader.producers.check_sequence(stream, partition, producer, events) {
                 SequenceCheck::New => is_next = true,
-                SequenceCheck::Expired if partitioning.is_some_and(|partitioning| partitioning.continues_sequence) => {}
-                SequenceCheck::Expired | SequenceCheck::OutOfSequence(_) if partitioning.is_some_and(|c| c.is_outdated()) => {}
+                SequenceCheck::Expired
+                    if partitioning.is_some_and(|partitioning| partitioning.continues_sequence) => {}
+                SequenceCheck::Expired | SequenceCheck::OutOfSequence(_)
+                    if partitioning.is_some_and(|c| c.is_outdated()) => {}
                 SequenceCheck::Duplicate(original) => {
                     let ack = Ack {
                         lane,
@@ -211,14 +221,18 @@ impl Replica {
                 SequenceCheck::Fenced(current) => {
                     return send_rejection(Rejection::ProducerFenced { received: producer.epoch, current });
                 }
-                SequenceCheck::Expired => return self.reject_if_leading(request, Rejection::ProducerExpired, out),
+                SequenceCheck::Expired => {
+                    return self.reject_if_leading(request, Rejection::ProducerExpired, out);
+                }
                 SequenceCheck::OutOfSequence(expected) => {
                     let rejection = Rejection::OutOfSequence { received: producer.sequence.get(), expected };
                     return self.reject_if_leading(request, rejection, out);
                 }
             }
         }
-        if let Some(KeyPartitioning { current_partitions, .. }) = partitioning.filter(KeyPartitioning::is_outdated) {
+        if let Some(KeyPartitioning { current_partitions, .. }) =
+            partitioning.filter(KeyPartitioning::is_outdated)
+        {
             let rejection = Rejection::PartitionsChanged { partitions: current_partitions, is_next };
             return self.reject_if_leading(request, rejection, out);
         }
@@ -240,7 +254,12 @@ impl Replica {
             let ack = Ack { lane, base_offset, seq, hlc, duplicate: false };
             leader.pending_acks.push_back(PendingAck { request, ack });
             if let Some(producer) = producer {
-                leader.producers.record_append((stream, partition), producer, events, (base_offset, seq, hlc));
+                leader.producers.record_append(
+                    (stream, partition),
+                    producer,
+                    events,
+                    (base_offset, seq, hlc),
+                );
             }
         }
         self.append(frame, out);
@@ -357,7 +376,10 @@ impl Replica {
         leader.majority.mark_matched(node);
         let round = leader.round;
         let has_pending_reads = leader.pending_confirmations.back().is_some();
-        out.push(Effect::Send { to: node, message: Message::Match { epoch, attempt, point, end: Some(end) } });
+        out.push(Effect::Send {
+            to: node,
+            message: Message::Match { epoch, attempt, point, end: Some(end) },
+        });
         out.push(Effect::Feed { to: node, epoch, after: point.seq });
         if has_pending_reads {
             out.push(Effect::Send { to: node, message: Message::Confirm { epoch, round } });
@@ -432,8 +454,10 @@ impl Replica {
         let latest_round = leader.confirmed_rounds.entry(node).or_default();
         *latest_round = round.max(*latest_round);
         let confirmed = &leader.confirmed_rounds;
-        let majority_round = leader.majority.majority_value(|node| confirmed.get(&node).copied().unwrap_or(0));
-        while let Some(read) = leader.pending_confirmations.pop_front_if(|read| read.round <= majority_round) {
+        let majority_round =
+            leader.majority.majority_value(|node| confirmed.get(&node).copied().unwrap_or(0));
+        while let Some(read) = leader.pending_confirmations.pop_front_if(|read| read.round <= majority_round)
+        {
             out.push(read.response);
         }
     }

@@ -25,11 +25,11 @@ use meridian_types::{
 };
 
 use crate::message::{LogPoint, Message};
-use crate::{ReplicationError, Effect, Election, FenceResponse, Input, Marks, Rejection, invariants};
+use crate::{Effect, Election, FenceResponse, Input, Marks, Rejection, ReplicationError, invariants};
 use doubt::Doubt;
 use follower::Follower;
 use leader::Leader;
-use log::{LogTip, Log};
+use log::{Log, LogTip};
 
 /// Whether this region is the shard's origin or mirrors it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -244,7 +244,9 @@ impl Replica {
     pub fn is_caught_up(&self) -> bool {
         match &self.role {
             Role::Leader(_) => self.is_ready(),
-            Role::Follower(follower) => follower.catch_up_target.is_some_and(|goal| self.marks.applied >= goal),
+            Role::Follower(follower) => {
+                follower.catch_up_target.is_some_and(|goal| self.marks.applied >= goal)
+            }
             Role::Idle => false,
         }
     }
@@ -286,7 +288,9 @@ impl Replica {
             Input::Removed { epoch } => self.on_removed(epoch, out),
             Input::Elected(election) => self.on_elected(election, now, out),
             Input::Connected => self.probe_again(out),
-            Input::PeerMessage { node, message, applied_point } => self.on_message(node, message, applied_point, out),
+            Input::PeerMessage { node, message, applied_point } => {
+                self.on_message(node, message, applied_point, out)
+            }
             Input::Publish(publish) => self.publish(publish, now, out),
             Input::StoreRows(keep) => self.store_rows(keep, now, out),
             Input::Read { request } => self.read(request, out),
@@ -310,7 +314,8 @@ impl Replica {
         } else if epoch > self.promised {
             self.promise(epoch, out);
             self.fence_pending = true;
-        } else if epoch < self.promised || epoch <= self.last_active_epoch || !matches!(self.role, Role::Idle) {
+        } else if epoch < self.promised || epoch <= self.last_active_epoch || !matches!(self.role, Role::Idle)
+        {
             // If the replica has led or followed in this epoch, its log end has changed since the promise and may not
             // be synced.
             let promised = self.promised;
@@ -398,7 +403,13 @@ impl Replica {
         }
     }
 
-    fn on_message(&mut self, node: NodeId, message: Message, applied_point: Option<LogPoint>, out: &mut Vec<Effect>) {
+    fn on_message(
+        &mut self,
+        node: NodeId,
+        message: Message,
+        applied_point: Option<LogPoint>,
+        out: &mut Vec<Effect>,
+    ) {
         if let Some(epoch) = message.epoch()
             && epoch < self.promised
         {
@@ -412,7 +423,9 @@ impl Replica {
             }
             Message::Flushed { epoch, set, seq } => self.on_peer_flushed(node, epoch, set, seq, out),
             Message::Confirmed { epoch, round } => self.on_confirmed(node, epoch, round, out),
-            Message::Mismatch { epoch, attempt, leader_point } => self.on_mismatch(epoch, attempt, leader_point, out),
+            Message::Mismatch { epoch, attempt, leader_point } => {
+                self.on_mismatch(epoch, attempt, leader_point, out)
+            }
             Message::Match { epoch, attempt, point, end } => self.on_match(epoch, attempt, point, end, out),
             Message::Frames { epoch, frames, committed } => {
                 self.on_frames(epoch, frames, out);
@@ -481,7 +494,8 @@ impl Replica {
 
     /// Restores the committed mark from the volume's applied mark, because applied frames were committed.
     fn on_recovered_applied_mark(&mut self, seq: Seq, out: &mut Vec<Effect>) {
-        let intact_end = self.doubt_from().map_or(self.marks.flushed, |from| self.marks.flushed.min(from.prev()));
+        let intact_end =
+            self.doubt_from().map_or(self.marks.flushed, |from| self.marks.flushed.min(from.prev()));
         self.marks.committed = self.marks.committed.max(seq.min(intact_end));
         self.advance(out);
     }
@@ -499,7 +513,9 @@ impl Replica {
             let Marks { appended, flushed, .. } = self.marks;
             leader.majority.record_flush(self.local_node, invariants::local_quorum_seq(appended, flushed));
             let majority_flushed = leader.majority.majority_flushed();
-            if majority_flushed > self.marks.committed && invariants::may_commit(majority_flushed, leader.first_seq) {
+            if majority_flushed > self.marks.committed
+                && invariants::may_commit(majority_flushed, leader.first_seq)
+            {
                 self.marks.committed = majority_flushed;
                 leader.acknowledge(majority_flushed, out);
             }

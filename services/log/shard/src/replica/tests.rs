@@ -176,7 +176,10 @@ fn commits_on_majority_and_applies_after_local_flush() {
 fn ignores_flush_reports_from_other_epoch_or_set() {
     let mut fixture = Fixture::leading(ShardKind::Origin, &[1, 2, 3]);
     let epoch = LeaderEpoch(1);
-    fixture.receive(2, Message::Probe { epoch, attempt: 1, point: LogPoint::START, in_doubt: false, is_trusted: false });
+    fixture.receive(
+        2,
+        Message::Probe { epoch, attempt: 1, point: LogPoint::START, in_doubt: false, is_trusted: false },
+    );
     fixture.flush_to(1);
     let flushed = |epoch, set| Message::Flushed { epoch, set: SetVersion(set), seq: Seq(1) };
     fixture.receive(2, flushed(LeaderEpoch(0), 1));
@@ -224,8 +227,14 @@ fn acks_retry_with_original_offset_after_commit() {
 }
 
 /// Returns a publish that was partitioned by key, for a stream that now has eight partitions.
-fn keyed_publish(request: u64, producer: Option<(i64, i32)>, assumed_partitions: u32, continues_sequence: bool) -> Input {
-    let partitioning = Some(KeyPartitioning { assumed_partitions, current_partitions: 8, continues_sequence });
+fn keyed_publish(
+    request: u64,
+    producer: Option<(i64, i32)>,
+    assumed_partitions: u32,
+    continues_sequence: bool,
+) -> Input {
+    let partitioning =
+        Some(KeyPartitioning { assumed_partitions, current_partitions: 8, continues_sequence });
     Input::Publish(Publish { partitioning, ..publish(request, 1, producer) })
 }
 
@@ -239,8 +248,16 @@ fn outdated_partitioning_acks_duplicates_and_rejects_new_batches() {
     assert!(retried[0].1.duplicate);
     let changed = |is_next| [Rejection::PartitionsChanged { partitions: 8, is_next }];
     assert_eq!(rejections(&fixture.step(keyed_publish(3, Some((7, 1)), 2, false))), changed(true));
-    assert_eq!(rejections(&fixture.step(keyed_publish(4, Some((7, 2)), 2, false))), changed(false), "out of sequence");
-    assert_eq!(rejections(&fixture.step(keyed_publish(5, Some((9, 2)), 2, false))), changed(false), "not known");
+    assert_eq!(
+        rejections(&fixture.step(keyed_publish(4, Some((7, 2)), 2, false))),
+        changed(false),
+        "out of sequence"
+    );
+    assert_eq!(
+        rejections(&fixture.step(keyed_publish(5, Some((9, 2)), 2, false))),
+        changed(false),
+        "not known"
+    );
     assert_eq!(rejections(&fixture.step(keyed_publish(6, None, 2, false))), changed(false));
     assert_eq!(fixture.frames.len(), 2, "one epoch start, one batch");
 }
@@ -249,7 +266,10 @@ fn outdated_partitioning_acks_duplicates_and_rejects_new_batches() {
 fn producer_continues_sequence_in_new_partition() {
     let mut fixture = Fixture::leading(ShardKind::Origin, &[1]);
     fixture.flush_all();
-    assert_eq!(rejections(&fixture.step(keyed_publish(1, Some((7, 5)), 8, false))), [Rejection::ProducerExpired]);
+    assert_eq!(
+        rejections(&fixture.step(keyed_publish(1, Some((7, 5)), 8, false))),
+        [Rejection::ProducerExpired]
+    );
     fixture.step(keyed_publish(2, Some((7, 5)), 8, true));
     fixture.step(keyed_publish(3, Some((7, 6)), 8, false));
     assert_eq!(acks(&fixture.flush_all()).len(), 2);
@@ -263,7 +283,10 @@ fn rejects_batch_only_after_majority_confirms_leader() {
     let mut fixture = Fixture::leading(ShardKind::Origin, &[1, 2, 3]);
     fixture.flush_all();
     let epoch = LeaderEpoch(1);
-    fixture.receive(2, Message::Probe { epoch, attempt: 1, point: LogPoint::START, in_doubt: false, is_trusted: false });
+    fixture.receive(
+        2,
+        Message::Probe { epoch, attempt: 1, point: LogPoint::START, in_doubt: false, is_trusted: false },
+    );
     let out = fixture.receive(2, Message::Flushed { epoch, set: SetVersion(1), seq: Seq(1) });
     fixture.step(Input::Applied(applied_through(&out).expect("a majority should have flushed the frame")));
     let effects = fixture.step(keyed_publish(1, Some((7, 0)), 2, false));
@@ -276,7 +299,11 @@ fn rejects_batch_only_after_majority_confirms_leader() {
     let changed = Rejection::PartitionsChanged { partitions: 8, is_next: true };
     assert_eq!(rejections(&fixture.receive(2, confirmed)), [changed]);
     fixture.step(keyed_publish(2, Some((7, 0)), 2, false));
-    assert_eq!(rejections(&fixture.step(keyed_publish(3, Some((7, 5)), 8, false))), [], "an unknown producer");
+    assert_eq!(
+        rejections(&fixture.step(keyed_publish(3, Some((7, 5)), 8, false))),
+        [],
+        "an unknown producer"
+    );
     fixture.step(keyed_publish(4, Some((9, 0)), 8, false));
     assert_eq!(rejections(&fixture.step(keyed_publish(5, Some((9, 5)), 8, false))), [], "out of sequence");
     let deposed = fixture.step(Input::Fence { epoch: LeaderEpoch(5) });
@@ -387,7 +414,10 @@ fn mirror_appends_in_order_and_faults_on_divergence() {
         other.step(Input::Publish(publish(i + 10, 1, None)));
     }
     let out = mirror.mirror(other.frames[3].clone());
-    assert!(matches!(out[..], [Effect::Fault(ReplicationError::ChainMismatch { seq: Seq(4), last: Seq(3) })]));
+    assert!(matches!(
+        out[..],
+        [Effect::Fault(ReplicationError::ChainMismatch { seq: Seq(4), last: Seq(3) })]
+    ));
     assert!(mirror.mirror(origin.frames[3].clone()).is_empty(), "a faulted copy takes nothing");
 }
 
@@ -448,7 +478,8 @@ fn mirror_rejects_publishes_and_frames_of_other_shards() {
     assert_eq!(rejections(&mirror.step(Input::Publish(publish(1, 1, None)))), [Rejection::NotLeader]);
     let other_shard =
         ShardId { origin: Origin { region: RegionId(1), incarnation: Incarnation(2) }, no: ShardNo(3) };
-    let mut origin = Replica::recover(other_shard, LOCAL_NODE, Boot(1), ShardKind::Origin, Recovery::default(), 16);
+    let mut origin =
+        Replica::recover(other_shard, LOCAL_NODE, Boot(1), ShardKind::Origin, Recovery::default(), 16);
     let mut out = Vec::new();
     origin.step(Input::Fence { epoch: LeaderEpoch(1) }, NOW, &mut out);
     origin.step(Input::Promised { epoch: LeaderEpoch(1) }, NOW, &mut out);
@@ -472,9 +503,11 @@ fn damaged_replica_does_not_lead() {
 
 #[test]
 fn clears_doubt_of_shard_that_never_had_a_leader() {
-    for (kind, stored_frames, never_led, should_lead) in
-        [(ShardKind::Origin, 0, true, true), (ShardKind::Origin, 0, false, false), (ShardKind::Origin, 1, true, false)]
-    {
+    for (kind, stored_frames, never_led, should_lead) in [
+        (ShardKind::Origin, 0, true, true),
+        (ShardKind::Origin, 0, false, false),
+        (ShardKind::Origin, 1, true, false),
+    ] {
         let mut fixture = Fixture::new(kind);
         if stored_frames > 0 {
             let mut old = Fixture::leading(ShardKind::Origin, &[1]);
@@ -486,7 +519,11 @@ fn clears_doubt_of_shard_that_never_had_a_leader() {
         let clears_doubt = |effect: &Effect| matches!(effect, Effect::WriteDoubt { from: None });
         assert_eq!(out.iter().any(clears_doubt), should_lead, "the volume is told, for it is damaged still");
         fixture.lead(2, &[1]);
-        assert_eq!(fixture.replica.leader_epoch().is_some(), should_lead, "{kind:?} {stored_frames} {never_led}");
+        assert_eq!(
+            fixture.replica.leader_epoch().is_some(),
+            should_lead,
+            "{kind:?} {stored_frames} {never_led}"
+        );
     }
     let mut mirror = Fixture::new(ShardKind::Mirror);
     mirror.replica.set_doubt(Seq(1));

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::node::{LOCAL_ORIGIN, Machine, Process, STREAM, local_shard, partition_in, publish, runtime};
 use meridian_batch::{BatchBuilder, Codec, Event};
-use meridian_shard::{Ack, CleanerConfig, LaneRetention, RetentionLookup, Publish, DiskFullPolicy};
+use meridian_shard::{Ack, CleanerConfig, DiskFullPolicy, LaneRetention, Publish, RetentionLookup};
 use meridian_storage::index::MemoryKeyValue;
 use meridian_storage::{Disk, Frame, FrameKind};
 use meridian_types::{Incarnation, Lane, Offset, Origin, RegionId, Seq, Timestamp};
@@ -30,8 +30,9 @@ fn retain_bytes(bytes: u64) -> RetentionLookup {
 
 async fn clean_until(process: &Process, retention: RetentionLookup, is_done: impl Fn(&Process) -> bool) {
     let host = process.host.clone();
-    let cleaner =
-        tokio::spawn(async move { host.run_cleaner(FAST_CLEANER, retention, DiskFullPolicy::Reject, |_| {}).await });
+    let cleaner = tokio::spawn(async move {
+        host.run_cleaner(FAST_CLEANER, retention, DiskFullPolicy::Reject, |_| {}).await
+    });
     for _ in 0..2_000 {
         if is_done(process) {
             cleaner.abort();
@@ -85,7 +86,10 @@ async fn catch_up_mirror(from: &Process, to: &Process) {
         let last = frames.last().expect("a frame").header.last_seq();
         assert!(mirror_shard.mirror(progress.leader_epoch.expect("it leads"), frames).await);
         let applied = watch.wait_for(|progress| progress.applied >= last);
-        tokio::time::timeout(Duration::from_secs(20), applied).await.expect("the mirror should apply the frames").expect("a task");
+        tokio::time::timeout(Duration::from_secs(20), applied)
+            .await
+            .expect("the mirror should apply the frames")
+            .expect("a task");
     }
 }
 
@@ -98,12 +102,14 @@ fn reclaims_expired_events_and_mirrors_skip_them() {
     let (process, mirror_process, expected) = shared_runtime.block_on(async {
         let process = machine.start().expect("the disk should work");
         assert!(process.wait_ready().await);
-        let shard = process.host.local_shard(STREAM, partition_in(0)).expect("the local shard should be open");
+        let shard =
+            process.host.local_shard(STREAM, partition_in(0)).expect("the local shard should be open");
         for batch_index in 0..BATCHES {
             shard.publish(publish(partition_in(0), batch_index * 2, 2, 1_000)).await.expect("an ack");
         }
         let initial_bytes = process.host.stored_bytes();
-        let is_done = |process: &Process| process.host.stored_bytes() < initial_bytes / 4 && is_all_dropped(process);
+        let is_done =
+            |process: &Process| process.host.stored_bytes() < initial_bytes / 4 && is_all_dropped(process);
         clean_until(&process, retain_bytes(20_000), is_done).await;
         let expected = retained(&process);
         assert!(
@@ -144,8 +150,9 @@ fn reclaims_expired_events_and_mirrors_skip_them() {
                 let process = machine.start().expect("the disk should work");
                 assert!(process.wait_ready().await);
                 let mut watch = process.host.get(local_shard(0)).expect("open").watch();
-                let fully_applied = watch
-                    .wait_for(|progress| progress.leader_epoch.is_some() && progress.applied == progress.appended);
+                let fully_applied = watch.wait_for(|progress| {
+                    progress.leader_epoch.is_some() && progress.applied == progress.appended
+                });
                 tokio::time::timeout(Duration::from_secs(20), fully_applied)
                     .await
                     .expect("all frames should be applied")
@@ -165,7 +172,8 @@ fn reclaims_expired_events_and_mirrors_skip_them() {
 fn detects_retry_after_its_events_are_deleted() {
     const SENT_BATCHES: i32 = 80;
     async fn retry(process: &Process) -> Ack {
-        let shard = process.host.local_shard(STREAM, partition_in(0)).expect("the local shard should be open");
+        let shard =
+            process.host.local_shard(STREAM, partition_in(0)).expect("the local shard should be open");
         shard.publish(publish(partition_in(0), (SENT_BATCHES - 1) * 2, 2, 1_000)).await.expect("an ack")
     }
     let mut machine = Machine::new(5);
@@ -175,7 +183,8 @@ fn detects_retry_after_its_events_are_deleted() {
     let (process, mirror_process, first) = shared_runtime.block_on(async {
         let process = machine.start().expect("the disk should work");
         assert!(process.wait_ready().await);
-        let shard = process.host.local_shard(STREAM, partition_in(0)).expect("the local shard should be open");
+        let shard =
+            process.host.local_shard(STREAM, partition_in(0)).expect("the local shard should be open");
         for batch_index in 0..SENT_BATCHES - 1 {
             shard.publish(publish(partition_in(0), batch_index * 2, 2, 1_000)).await.expect("an ack");
         }
@@ -215,7 +224,8 @@ fn shorter_retention_applies_immediately_despite_future_timestamps() {
     let process = runtime.block_on(async {
         let process = machine.start().expect("the disk should work");
         assert!(process.wait_ready().await);
-        let shard = process.host.local_shard(STREAM, partition_in(0)).expect("the local shard should be open");
+        let shard =
+            process.host.local_shard(STREAM, partition_in(0)).expect("the local shard should be open");
         let mut batch = BatchBuilder::new(Codec::None);
         let event = Event { timestamp: Timestamp(3_786_912_000_000), ..Event::default() };
         [&event, &event].into_iter().for_each(|event| batch.push(event).expect("a small event"));
@@ -243,11 +253,13 @@ fn deleted_stream_leaves_no_events_on_disk() {
     let process = runtime.block_on(async {
         let process = machine.start().expect("the disk should work");
         assert!(process.wait_ready().await);
-        let shard = process.host.local_shard(STREAM, partition_in(0)).expect("the local shard should be open");
+        let shard =
+            process.host.local_shard(STREAM, partition_in(0)).expect("the local shard should be open");
         for batch_index in 0..20 {
             shard.publish(publish(partition_in(0), batch_index * 2, 2, 1_000)).await.expect("an ack");
         }
-        let deleted: RetentionLookup = Arc::new(|_| Some(LaneRetention { is_deleted: true, ..LaneRetention::default() }));
+        let deleted: RetentionLookup =
+            Arc::new(|_| Some(LaneRetention { is_deleted: true, ..LaneRetention::default() }));
         let disk = machine.disk.clone();
         let has_events = move |name: String| {
             disk.contents(&name).is_some_and(|bytes| bytes.windows(200).any(|part| part == [b'.'; 200]))

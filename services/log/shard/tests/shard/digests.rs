@@ -190,7 +190,12 @@ fn each_digest_covers_only_its_own_frames() {
             }
         }
         let unknown_lane = Lane { stream: StreamId(9), ..ranges[0].lane };
-        ranges.push(LaneRange { lane: unknown_lane, start: Offset::ZERO, end: Offset(5), batches_only: false });
+        ranges.push(LaneRange {
+            lane: unknown_lane,
+            start: Offset::ZERO,
+            end: Offset(5),
+            batches_only: false,
+        });
         let (digests, _) = fixture.digests(&ranges);
         for (range, digest) in ranges.iter().zip(&digests) {
             assert_eq!(*digest, fixture.expected(range, None).0, "seed {seed}: {range:?}");
@@ -235,7 +240,10 @@ fn reads_disk_once_for_any_partition_count() {
             let (digests, bytes_read) = fixture.digests(&fixture.full_ranges());
             let stored_bytes: u64 = digests.iter().map(|digest| digest.bytes).sum();
             // Rounds are padded to whole blocks, and begin with a header.
-            assert!(bytes_read < 2 * stored_bytes, "{partitions} partitions: {bytes_read} bytes were read for {stored_bytes}");
+            assert!(
+                bytes_read < 2 * stored_bytes,
+                "{partitions} partitions: {bytes_read} bytes were read for {stored_bytes}"
+            );
             reads.push(bytes_read);
         }
         let ratio = reads[1] as f64 / reads[0] as f64;
@@ -268,6 +276,7 @@ fn dropping_the_future_stops_the_digest() {
     drop(digests);
     drop(resume_tx);
     assert!(progress_rx.recv().is_err(), "it ends with the extent that it was at");
-    let total_bytes: u64 = fixture.stored.values().flatten().map(|(frame, _)| frame.encoded_len() as u64).sum();
+    let total_bytes: u64 =
+        fixture.stored.values().flatten().map(|(frame, _)| frame.encoded_len() as u64).sum();
     assert!(first.bytes * 4 < total_bytes, "{first:?} of {total_bytes} bytes");
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::node::{LOCAL_ORIGIN, Machine, Process, STREAM, partition_in, publish, runtime};
-use meridian_shard::{CleanerConfig, EarlyDrop, LaneRetention, RetentionLookup, Publish, DiskFullPolicy};
+use meridian_shard::{CleanerConfig, DiskFullPolicy, EarlyDrop, LaneRetention, Publish, RetentionLookup};
 use meridian_types::{Lane, Offset, Partition, Seq, StreamId};
 
 const FILE: u64 = 64 << 10;
@@ -33,7 +33,8 @@ fn lane_bounds(process: &Process, lane: Lane) -> (Offset, Offset) {
 
 /// Publishes a two-event batch to a lane, and waits until it is stored.
 async fn store(process: &Process, lane: Lane, batch_index: i32) {
-    let shard = process.host.local_shard(lane.stream, lane.partition).expect("the local shard should be open");
+    let shard =
+        process.host.local_shard(lane.stream, lane.partition).expect("the local shard should be open");
     let batch = Publish { stream: lane.stream, ..publish(lane.partition, batch_index * 2, 2, 1_000) };
     tokio::time::timeout(TIMEOUT, shard.publish(batch)).await.expect("in time").expect("an ack");
 }
@@ -44,7 +45,9 @@ async fn wait_until(description: &str, condition: impl Fn() -> bool) {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
-    tokio::time::timeout(TIMEOUT, poll).await.unwrap_or_else(|_| panic!("timed out waiting until {description}"));
+    tokio::time::timeout(TIMEOUT, poll)
+        .await
+        .unwrap_or_else(|_| panic!("timed out waiting until {description}"));
 }
 
 /// Publishes until the disk is full, and returns the number of batches.
@@ -63,7 +66,9 @@ async fn fill_disk(process: &Process, lane: Lane) -> i32 {
 /// Returns a retention of one year for `STREAM`, and no limit for other streams.
 fn one_year_retention() -> RetentionLookup {
     let year = Duration::from_secs(365 * 24 * 3600);
-    Arc::new(move |stream| Some(LaneRetention { max_age: (stream == STREAM).then_some(year), ..LaneRetention::default() }))
+    Arc::new(move |stream| {
+        Some(LaneRetention { max_age: (stream == STREAM).then_some(year), ..LaneRetention::default() })
+    })
 }
 
 fn start(machine: &mut Machine, capacity: u64) -> Process {
@@ -85,9 +90,13 @@ fn drops_oldest_events_but_not_from_streams_without_retention() {
             let early_count = early_count.clone();
             let on_report = move |report: meridian_shard::CleanupReport| {
                 assert!(
-                    report.early_drops.iter().all(|deleted| deleted.lane.stream == STREAM && deleted.oldest <= deleted.newest)
+                    report
+                        .early_drops
+                        .iter()
+                        .all(|deleted| deleted.lane.stream == STREAM && deleted.oldest <= deleted.newest)
                 );
-                early_count.fetch_add(report.early_drops.iter().map(EarlyDrop::events).sum(), Ordering::Relaxed);
+                early_count
+                    .fetch_add(report.early_drops.iter().map(EarlyDrop::events).sum(), Ordering::Relaxed);
             };
             let policy = DiskFullPolicy::DropOldest(Arc::new(|_| None));
             async move { host.run_cleaner(FAST_CLEANER, one_year_retention(), policy, on_report).await }
@@ -114,7 +123,10 @@ fn drops_oldest_events_but_not_from_streams_without_retention() {
             first_start > Offset(BATCHES as u64 / 2) && first_start < end,
             "twice as much came as there is room for: {first_start}"
         );
-        assert!(first_start.0.abs_diff(second_start.0) < 60, "{first_start} and {second_start}: the oldest go, of whichever lane");
+        assert!(
+            first_start.0.abs_diff(second_start.0) < 60,
+            "{first_start} and {second_start}: the oldest go, of whichever lane"
+        );
         process
     });
     drop(runtime);
@@ -131,7 +143,8 @@ fn does_not_drop_unmirrored_events_early() {
         let (host, mirrored) = (process.host.clone(), Arc::new(AtomicU64::new(0)));
         let cleaner = tokio::spawn({
             let mirrored = mirrored.clone();
-            let policy = DiskFullPolicy::DropOldest(Arc::new(move |_| Some(Seq(mirrored.load(Ordering::Relaxed)))));
+            let policy =
+                DiskFullPolicy::DropOldest(Arc::new(move |_| Some(Seq(mirrored.load(Ordering::Relaxed)))));
             async move { host.run_cleaner(FAST_CLEANER, one_year_retention(), policy, |_| {}).await }
         });
         let lane = lane(STREAM, partition_in(0));
@@ -177,12 +190,12 @@ fn completely_full_disk_recovers_after_trim() {
             wait_until("it is full", || process.host.is_full()).await;
             let last = stored.load(Ordering::Relaxed);
             let (host, retained_bytes) = (process.host.clone(), 20_000);
-            let retention: RetentionLookup =
-                Arc::new(move |_| Some(LaneRetention { retained_bytes: Some(retained_bytes), ..LaneRetention::default() }));
-            let cleaner =
-                tokio::spawn(
-                    async move { host.run_cleaner(FAST_CLEANER, retention, DiskFullPolicy::Reject, |_| {}).await },
-                );
+            let retention: RetentionLookup = Arc::new(move |_| {
+                Some(LaneRetention { retained_bytes: Some(retained_bytes), ..LaneRetention::default() })
+            });
+            let cleaner = tokio::spawn(async move {
+                host.run_cleaner(FAST_CLEANER, retention, DiskFullPolicy::Reject, |_| {}).await
+            });
             wait_until("publishing goes on", || stored.load(Ordering::Relaxed) > last + 20).await;
             wait_until("there is room again", || !process.host.is_full()).await;
             cleaner.abort();

@@ -5,7 +5,8 @@
 //! observe them.
 
 use crate::node::{
-    MIRROR_SHARD, LOCAL_ORIGIN, Machine, Process, SHARDS, STREAM, local_shard, origin_frames, partition_in, publish, runtime,
+    LOCAL_ORIGIN, MIRROR_SHARD, Machine, Process, SHARDS, STREAM, local_shard, origin_frames, partition_in,
+    publish, runtime,
 };
 use bytes::Bytes;
 use meridian_batch::stamped;
@@ -14,7 +15,9 @@ use meridian_shard::{
 };
 use meridian_storage::index::Index;
 use meridian_storage::volume::file_name;
-use meridian_storage::{BLOCK, Chain, FRAME_HEADER_BYTES, Frame, FrameKind, FrameLocation, PowerLoss, ReplayPoint};
+use meridian_storage::{
+    BLOCK, Chain, FRAME_HEADER_BYTES, Frame, FrameKind, FrameLocation, PowerLoss, ReplayPoint,
+};
 use meridian_types::{Lane, Offset, Partition, Seq, ShardId};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
@@ -171,7 +174,8 @@ impl Simulation {
         }
         for (partition_index, index, response) in in_flight {
             let response = process.unless_failed(response).await?;
-            let ack = response.expect("a task").unwrap_or_else(|reject| panic!("seed {}: {reject}", self.seed));
+            let ack =
+                response.expect("a task").unwrap_or_else(|reject| panic!("seed {}: {reject}", self.seed));
             assert!(!ack.duplicate, "seed {}: sent once", self.seed);
             self.sent[partition_index].1[index].ack = Some(ack);
             self.coverage.acknowledged += 1;
@@ -182,7 +186,10 @@ impl Simulation {
     /// Resends the unacknowledged batches in order, and some acknowledged ones.
     async fn retry(&mut self, process: &Process) -> Option<()> {
         for partition_index in 0..self.sent.len() {
-            let shard = process.host.local_shard(STREAM, self.sent[partition_index].0).expect("the local shard should be open");
+            let shard = process
+                .host
+                .local_shard(STREAM, self.sent[partition_index].0)
+                .expect("the local shard should be open");
             let first_in_doubt = self.sent[partition_index].1.iter().position(|sent| sent.ack.is_none());
             let first_in_doubt = first_in_doubt.unwrap_or(self.sent[partition_index].1.len());
             // A producer's last five batches are remembered.
@@ -287,13 +294,20 @@ impl Simulation {
                     shard.id
                 );
                 chain = frame.header.chain;
-                assert_eq!(self.unless_crashed(reader.chain_at(shard.id, Seq(seq)))?, Some(chain), "seed {seed}");
+                assert_eq!(
+                    self.unless_crashed(reader.chain_at(shard.id, Seq(seq)))?,
+                    Some(chain),
+                    "seed {seed}"
+                );
             }
             assert_eq!(self.unless_crashed(reader.chain_at(shard.id, Seq(log.len() as u64 + 1)))?, None);
             let events: u64 = log.iter().map(|frame| u64::from(frame.header.events)).sum();
             assert_eq!(progress.totals.events, events, "seed {seed}: {}", shard.id);
             if shard.id == MIRROR_SHARD {
-                assert!(log == self.origin_frames[..log.len()], "seed {seed}: a copy is a prefix, byte for byte");
+                assert!(
+                    log == self.origin_frames[..log.len()],
+                    "seed {seed}: a copy is a prefix, byte for byte"
+                );
                 assert!(progress.appended >= self.durable, "seed {seed}: what was durable is there");
             } else {
                 assert_eq!(log[0].header.kind, FrameKind::EpochStart, "seed {seed}");
@@ -470,8 +484,9 @@ fn flipped_bit_is_never_served_and_blocks_shard_only_if_unapplied() {
             assert_eq!((digest.events, digest.damaged), (events, None), "seed {seed}");
 
             let damaged_offset = fixture.acks[victim][index].base_offset;
-            let chain =
-                reader.chain_at(local_shard(victim as u16), fixture.acks[victim][index].seq).expect("the frame header should be intact");
+            let chain = reader
+                .chain_at(local_shard(victim as u16), fixture.acks[victim][index].seq)
+                .expect("the frame header should be intact");
             assert_eq!(chain.is_some(), flushed, "seed {seed}: what follows it can be mirrored");
             let digest = digest_of_lane(&reader, lane(victim)).expect("an index");
             let served = reader.lane_frames(lane(victim), damaged_offset, 1 << 20);
@@ -485,11 +500,20 @@ fn flipped_bit_is_never_served_and_blocks_shard_only_if_unapplied() {
                     let events: u64 = before.iter().map(|frame| u64::from(frame.header.events)).sum();
                     assert_eq!(events, damaged_offset.0, "seed {seed}: what is before it is");
                 }
-                let after = reader.lane_frames(lane(victim), damaged_offset.plus(2), 1).expect("the next").frames;
-                assert_eq!(after[0].header.base_offset, damaged_offset.plus(2), "seed {seed}: and what is after it");
+                let after =
+                    reader.lane_frames(lane(victim), damaged_offset.plus(2), 1).expect("the next").frames;
+                assert_eq!(
+                    after[0].header.base_offset,
+                    damaged_offset.plus(2),
+                    "seed {seed}: and what is after it"
+                );
             } else {
                 // The index was empty, so only intact frames up to the volume's applied mark may be applied.
-                assert!(digest.events <= damaged_offset.0 && digest.damaged.is_none(), "seed {seed}: {}", digest.events);
+                assert!(
+                    digest.events <= damaged_offset.0 && digest.damaged.is_none(),
+                    "seed {seed}: {}",
+                    digest.events
+                );
                 assert!(served.expect("an index").frames.is_empty(), "seed {seed}");
             }
         });
@@ -508,7 +532,8 @@ fn flushes_index_early_under_heavy_writes() {
         let flushing = tokio::spawn(async move { host.run_index_flusher().await });
         let (partition, mut written) = (partition_in(0), 0);
         let shard = process.host.local_shard(STREAM, partition).expect("the local shard should be open");
-        let has_replay_point = |process: &Process| ReplayPoint::load(&process.index).expect("an index").is_some();
+        let has_replay_point =
+            |process: &Process| ReplayPoint::load(&process.index).expect("an index").is_some();
         while !has_replay_point(&process) {
             shard.publish(publish(partition, written, 1, 8 << 10)).await.expect("an acknowledgement");
             written += 1;
@@ -556,14 +581,19 @@ fn recheck_releases_only_intact_frames_from_quarantine() {
         let index = seed as usize * 2;
         let (victim, shard) = (fixture.acks[0][index].seq, local_shard(0));
         let place = fixture.places[0][index];
-        assert!(fixture.machine.disk.flip_bits(&file_name(place.file), place.offset + FRAME_HEADER_BYTES as u64, 1));
+        assert!(fixture.machine.disk.flip_bits(
+            &file_name(place.file),
+            place.offset + FRAME_HEADER_BYTES as u64,
+            1
+        ));
         fixture.reopen(async |fixture, process| {
             let reader = process.host.reader();
             let last = fixture.acks[0].last().expect("some").seq;
             // Quarantine the whole log, as recovery does if damage may hide a truncation.
             reader.quarantine().add(shard, Seq(1)..=last);
             for seq in (1..=last.0).map(Seq) {
-                let range = reader.damaged_range(shard, seq).expect("an index").expect("the frame should be applied");
+                let range =
+                    reader.damaged_range(shard, seq).expect("an index").expect("the frame should be applied");
                 assert_eq!(reader.recheck(&range), seq != victim, "seed {seed}: frame {seq}");
             }
             assert_eq!(reader.quarantine().first_per_shard(), [(shard, victim)], "seed {seed}");
@@ -592,12 +622,19 @@ fn lost_old_round_damages_only_its_frames() {
         fixture.shut_down(process);
         // The lost round is from an earlier epoch than the next one, so it could have contained a truncation. But all
         // frames were applied.
-        fixture.machine.disk.zero(&file_name(lost.file), lost.offset - lost.offset % BLOCK as u64, BLOCK as u64);
+        fixture.machine.disk.zero(
+            &file_name(lost.file),
+            lost.offset - lost.offset % BLOCK as u64,
+            BLOCK as u64,
+        );
 
         fixture.reopen(async |fixture, process| {
             assert!(process.recovered.has_hidden_entries, "seed {seed}: {:?}", process.recovered.damage);
             for shard_no in 0..2 {
-                fixture.publish(process, shard_no).await.unwrap_or_else(|e| panic!("seed {seed}: shard {shard_no}: {e}"));
+                fixture
+                    .publish(process, shard_no)
+                    .await
+                    .unwrap_or_else(|e| panic!("seed {seed}: shard {shard_no}: {e}"));
             }
             let shard = process.host.get(local_shard(0)).expect("a shard");
             assert!(!shard.progress().damaged && shard.quarantine_counts().0 > 0, "seed {seed}");
@@ -631,7 +668,9 @@ fn fully_hidden_shard_does_not_fork_the_log() {
     fixture.machine.disk.zero(&file_name(1), BLOCK as u64, u64::from(u32::MAX));
 
     fixture.reopen(async |fixture, process| {
-        assert!(process.recovered.has_hidden_entries && !process.recovered.shards.contains_key(&local_shard(0)));
+        assert!(
+            process.recovered.has_hidden_entries && !process.recovered.shards.contains_key(&local_shard(0))
+        );
         for shard_no in 0..2 {
             let result = fixture.publish(process, shard_no).await;
             assert_eq!(result, Err(PublishError::Rejected(Rejection::Damaged)), "shard {shard_no}");
@@ -665,7 +704,14 @@ fn mirror_refetches_lost_log_end() {
             let mirror = process.host.get_or_open(MIRROR_SHARD).expect("a copy");
             mirror.watch().wait_for(|progress| progress.ready).await.expect("a task");
             for part in [&frames[..6], &frames[6..7], &frames[7..9]] {
-                assert!(mirror.mirror(mirror.progress().leader_epoch.expect("a ready shard should have a leader epoch"), part.to_vec()).await);
+                assert!(
+                    mirror
+                        .mirror(
+                            mirror.progress().leader_epoch.expect("a ready shard should have a leader epoch"),
+                            part.to_vec()
+                        )
+                        .await
+                );
                 let to = part.last().expect("some").header.seq;
                 mirror.watch().wait_for(|progress| progress.applied >= to).await.expect("a task");
             }
@@ -685,13 +731,25 @@ fn mirror_refetches_lost_log_end() {
         let rt = runtime();
         let process = rt.block_on(async {
             let process = machine.start().expect("the disk should work");
-            assert!(process.recovered.has_hidden_entries == zero_round && !process.recovered.damage.is_empty());
+            assert!(
+                process.recovered.has_hidden_entries == zero_round && !process.recovered.damage.is_empty()
+            );
             let mirror = process.host.get(MIRROR_SHARD).expect("a copy");
             mirror.watch().wait_for(|progress| progress.ready).await.expect("a task");
             // The mirror must refetch from frame 7 in a new epoch, so that its two epochs cannot be mistaken for one.
             assert!(mirror.progress().appended == Seq(6), "{:?}", mirror.progress());
-            assert!(!mirror.progress().damaged && mirror.progress().leader_epoch > Some(meridian_types::LeaderEpoch(1)));
-            assert!(mirror.mirror(mirror.progress().leader_epoch.expect("a ready shard should have a leader epoch"), frames[6..].to_vec()).await);
+            assert!(
+                !mirror.progress().damaged
+                    && mirror.progress().leader_epoch > Some(meridian_types::LeaderEpoch(1))
+            );
+            assert!(
+                mirror
+                    .mirror(
+                        mirror.progress().leader_epoch.expect("a ready shard should have a leader epoch"),
+                        frames[6..].to_vec()
+                    )
+                    .await
+            );
             mirror.watch().wait_for(|progress| progress.applied == Seq(20)).await.expect("a task");
             assert!(read_log(&process.host.reader(), MIRROR_SHARD).expect("frames") == frames);
             process

@@ -1,10 +1,10 @@
 //! Integration tests of shard hosting.
 
-mod digests;
 mod cleaner;
-mod retention_holds;
+mod digests;
+mod disk_pressure;
 mod host;
 mod node;
 mod past_incarnation;
-mod disk_pressure;
 mod removed;
+mod retention_holds;

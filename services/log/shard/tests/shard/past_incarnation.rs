@@ -57,7 +57,8 @@ fn discards_unapplied_frames_and_refetches_them_from_a_mirror() {
         let runtime = runtime();
         let process = runtime.block_on(async {
             let process = machine.start().expect("the disk should work");
-            let past_shard = process.host.get(local_shard(0)).expect("the past incarnation's shard should be open");
+            let past_shard =
+                process.host.get(local_shard(0)).expect("the past incarnation's shard should be open");
             let mut watch = past_shard.watch();
             watch.wait_for(|progress| progress.leader_epoch.is_some()).await.expect("a task");
             let progress = past_shard.progress();
@@ -65,7 +66,11 @@ fn discards_unapplied_frames_and_refetches_them_from_a_mirror() {
             assert!(read_log(&process, local_shard(0)) == full_log[..6], "life {boot}: the same bytes");
             if boot == 2 {
                 // Refetch from a region that has one more frame.
-                assert!(past_shard.mirror(progress.leader_epoch.expect("it leads"), full_log[5..7].to_vec()).await);
+                assert!(
+                    past_shard
+                        .mirror(progress.leader_epoch.expect("it leads"), full_log[5..7].to_vec())
+                        .await
+                );
                 watch.wait_for(|progress| progress.applied == Seq(7)).await.expect("a task");
                 assert!(read_log(&process, local_shard(0)) == full_log);
                 process.host.flush_index().await;
@@ -106,7 +111,8 @@ fn persists_applied_mark_when_idle() {
     let runtime = self::runtime();
     runtime.block_on(async {
         let process = machine.start().expect("the disk should work");
-        let mut watch = process.host.get(local_shard(0)).expect("the past incarnation's shard should be open").watch();
+        let mut watch =
+            process.host.get(local_shard(0)).expect("the past incarnation's shard should be open").watch();
         let applied = watch.wait_for(|progress| progress.applied == Seq(2)).await;
         applied.expect("the epoch start and one batch should be applied");
     });
@@ -121,25 +127,41 @@ fn acks_retries_from_past_incarnation_and_continues_sequence() {
     runtime.block_on(async {
         let process = machine.start().expect("the disk should work");
         assert!(process.wait_ready().await);
-        let past_shard = process.host.get(local_shard(0)).expect("the past incarnation's shard should be open");
+        let past_shard =
+            process.host.get(local_shard(0)).expect("the past incarnation's shard should be open");
         past_shard.watch().wait_for(|progress| progress.applied == Seq(6)).await.expect("a task");
 
-        let current_shard = process.host.local_shard(STREAM, partition_in(0)).expect("the local shard should be open");
+        let current_shard =
+            process.host.local_shard(STREAM, partition_in(0)).expect("the local shard should be open");
         assert_eq!(current_shard.id, ShardId { origin: NEXT_ORIGIN, no: ShardNo(0) });
         // The client sent six batches and received no acknowledgement. Five survived, and one was lost with the
         // region.
         for batch_index in 0..6 {
-            let ack = current_shard.publish(publish(partition_in(0), batch_index * 2, 2, 10)).await.expect("an ack");
+            let ack = current_shard
+                .publish(publish(partition_in(0), batch_index * 2, 2, 10))
+                .await
+                .expect("an ack");
             let is_past = batch_index < 5;
-            assert_eq!((ack.duplicate, ack.lane.origin == LOCAL_ORIGIN), (is_past, is_past), "batch {batch_index}");
+            assert_eq!(
+                (ack.duplicate, ack.lane.origin == LOCAL_ORIGIN),
+                (is_past, is_past),
+                "batch {batch_index}"
+            );
             let offset = if is_past { batch_index as u64 * 2 } else { 0 };
             assert_eq!(ack.base_offset.0, offset, "batch {batch_index}");
         }
         // Retry the batches once more.
         for batch_index in 1..6 {
-            let retried = current_shard.publish(publish(partition_in(0), batch_index * 2, 2, 10)).await.expect("an ack");
+            let retried = current_shard
+                .publish(publish(partition_in(0), batch_index * 2, 2, 10))
+                .await
+                .expect("an ack");
             assert!(retried.duplicate, "batch {batch_index}");
         }
-        assert_eq!(read_log(&process, current_shard.id).len(), 2, "an epoch's start and the one that was lost");
+        assert_eq!(
+            read_log(&process, current_shard.id).len(),
+            2,
+            "an epoch's start and the one that was lost"
+        );
     });
 }

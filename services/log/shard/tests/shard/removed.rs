@@ -24,7 +24,8 @@ fn removed_replica_truncates_unapplied_frames_and_restarts_cleanly() {
     let process = first_runtime.block_on(async {
         let process = machine.start().expect("the disk should work");
         assert!(process.wait_ready().await);
-        let shard = process.host.local_shard(STREAM, partition_in(0)).expect("the local shard should be open");
+        let shard =
+            process.host.local_shard(STREAM, partition_in(0)).expect("the local shard should be open");
         for sequence in 0..2 {
             shard.publish(publish(partition_in(0), sequence, 1, 10)).await.expect("an ack");
         }
@@ -45,14 +46,17 @@ fn removed_replica_truncates_unapplied_frames_and_restarts_cleanly() {
         let place = || process.index.location(local_shard(0), Seq(3)).expect("an index");
         let old_place = place();
         assert!(shard.notify_removed(promised.next()).await);
-        let after_removal = watch.wait_for(|shard| shard.leader_epoch.is_none() && shard.appended == Seq(3)).await;
+        let after_removal =
+            watch.wait_for(|shard| shard.leader_epoch.is_none() && shard.appended == Seq(3)).await;
         assert_eq!(after_removal.expect("a task").applied, Seq(3));
         let rewritten = async {
             while place() == old_place {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(20), rewritten).await.expect("the last frame should be rewritten");
+        tokio::time::timeout(Duration::from_secs(20), rewritten)
+            .await
+            .expect("the last frame should be rewritten");
         process
     });
     drop(second_runtime);
@@ -63,7 +67,8 @@ fn removed_replica_truncates_unapplied_frames_and_restarts_cleanly() {
     let process = third_runtime.block_on(async {
         let process = machine.start().expect("the disk should work");
         assert!(process.wait_ready().await && process.recovered.damage.is_empty());
-        let shard = process.host.local_shard(STREAM, partition_in(0)).expect("the local shard should be open");
+        let shard =
+            process.host.local_shard(STREAM, partition_in(0)).expect("the local shard should be open");
         let retried = shard.publish(publish(partition_in(0), 1, 1, 10)).await.expect("an ack");
         let next = shard.publish(publish(partition_in(0), 2, 1, 10)).await.expect("an ack");
         assert_eq!((retried.duplicate, retried.seq, next.duplicate), (true, Seq(3), false));

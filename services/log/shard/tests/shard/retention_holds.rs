@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::node::{LOCAL_ORIGIN, Machine, Process, STREAM, partition_in, publish, runtime};
-use meridian_shard::{CleanerConfig, LaneRetention, RetentionLookup, DiskFullPolicy};
+use meridian_shard::{CleanerConfig, DiskFullPolicy, LaneRetention, RetentionLookup};
 use meridian_types::{Cursor, Lane, Offset, Seq};
 
 const FAST_CLEANER: CleanerConfig = CleanerConfig {
@@ -22,8 +22,9 @@ async fn clean_until(process: &Process, retention: LaneRetention, expected_start
     let passes = Arc::new(AtomicU64::new(0));
     let counter = passes.clone();
     let on_report = move |_| _ = counter.fetch_add(1, Ordering::Relaxed);
-    let cleaner =
-        tokio::spawn(async move { host.run_cleaner(FAST_CLEANER, retention, DiskFullPolicy::Reject, on_report).await });
+    let cleaner = tokio::spawn(async move {
+        host.run_cleaner(FAST_CLEANER, retention, DiskFullPolicy::Reject, on_report).await
+    });
     let mut reached_at_pass = None;
     for _ in 0..2_000 {
         let start = process.host.reader().lane(lane).expect("an index").expect("a lane").start;
@@ -45,7 +46,8 @@ fn retention_waits_for_other_regions_and_trimming_does_not() {
     let process = runtime.block_on(async {
         let process = machine.start().expect("the disk should work");
         assert!(process.wait_ready().await);
-        let shard = process.host.local_shard(STREAM, partition_in(0)).expect("the local shard should be open");
+        let shard =
+            process.host.local_shard(STREAM, partition_in(0)).expect("the local shard should be open");
         for batch_index in 0..100 {
             let ack = shard.publish(publish(partition_in(0), batch_index * 2, 2, 100)).await.expect("an ack");
             assert_eq!(ack.seq, Seq(2 + batch_index as u64), "behind the frame that began the leadership");
@@ -62,7 +64,8 @@ fn retention_waits_for_other_regions_and_trimming_does_not() {
         clean_until(&process, expire_all.clone(), Offset(60)).await;
         let mut trimmed = Cursor::start(STREAM);
         trimmed.set(LOCAL_ORIGIN, partition_in(0), Offset(100));
-        clean_until(&process, LaneRetention { trimmed_to: Some(trimmed), ..expire_all.clone() }, Offset(100)).await;
+        clean_until(&process, LaneRetention { trimmed_to: Some(trimmed), ..expire_all.clone() }, Offset(100))
+            .await;
         mirrored.store(u64::MAX, Ordering::Relaxed);
         clean_until(&process, expire_all, Offset(200)).await;
         process

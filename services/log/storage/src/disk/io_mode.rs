@@ -90,9 +90,16 @@ impl IoModeSelector {
         if !comparison.evaluate() {
             return None;
         }
-        let rate = |mode| bytes as f64 / (comparison.cost(mode).mean() * weighted_bytes).max(f64::MIN_POSITIVE) / 1e6;
+        let rate = |mode| {
+            bytes as f64 / (comparison.cost(mode).mean() * weighted_bytes).max(f64::MIN_POSITIVE) / 1e6
+        };
         let mode = comparison.preferred;
-        Some(ModeChange { is_large: bytes > MAX_SMALL_ROUND_BYTES, mode, rate: rate(mode), other_rate: rate(mode.other()) })
+        Some(ModeChange {
+            is_large: bytes > MAX_SMALL_ROUND_BYTES,
+            mode,
+            rate: rate(mode),
+            other_rate: rate(mode.other()),
+        })
     }
 
     fn comparison_for(&mut self, bytes: usize) -> &mut ModeComparison {
@@ -145,7 +152,8 @@ impl ModeComparison {
             return false;
         }
         self.stable_rounds = self.stable_rounds.saturating_add(1);
-        self.stable_rounds >= MIN_STABLE_ROUNDS && self.reported.replace(self.preferred) != Some(self.preferred)
+        self.stable_rounds >= MIN_STABLE_ROUNDS
+            && self.reported.replace(self.preferred) != Some(self.preferred)
     }
 
     fn cost(&self, mode: IoMode) -> &CostSamples {
@@ -221,7 +229,8 @@ mod tests {
                 disk.write(&mut selector, bytes, 100);
                 let (total, _) = disk.write(&mut selector, bytes, 2_000);
                 let best =
-                    disk.write_time(IoMode::Direct, bytes).min(disk.write_time(IoMode::Buffered, bytes)) * 2_000;
+                    disk.write_time(IoMode::Direct, bytes).min(disk.write_time(IoMode::Buffered, bytes))
+                        * 2_000;
                 let ratio = total.as_secs_f64() / best.as_secs_f64();
                 assert!(ratio < 1.05, "{direct} and {buffered} MB/s, {bytes} bytes: {ratio} of the best");
             }
@@ -258,7 +267,9 @@ mod tests {
         }
         assert_eq!(changes.len(), 2, "{changes:?}");
         assert!(
-            changes[0].is_large && changes[0].mode == IoMode::Buffered && changes[0].rate > 2.0 * changes[0].other_rate
+            changes[0].is_large
+                && changes[0].mode == IoMode::Buffered
+                && changes[0].rate > 2.0 * changes[0].other_rate
         );
         assert!(!changes[1].is_large && changes[1].mode == IoMode::Direct);
     }

@@ -5,19 +5,19 @@
 
 mod data_dir;
 mod io_mode;
+mod observed;
 mod read_only;
 mod real;
 mod sim;
-mod observed;
 
 use std::io;
 use std::sync::Arc;
 
 pub use data_dir::DirectoryMovedError;
+pub use observed::{DiskObserver, ObservedDisk};
 pub use read_only::ReadOnlyDisk;
 pub use real::RealDisk;
 pub use sim::{PowerLoss, SimDisk};
-pub use observed::{DiskObserver, ObservedDisk};
 
 use crate::aligned::AlignedBuf;
 

@@ -42,7 +42,10 @@ impl ObservedDisk {
         Self { disk, observer }
     }
 
-    fn open_observed(&self, open: impl FnOnce() -> io::Result<Arc<dyn DiskFile>>) -> io::Result<Arc<dyn DiskFile>> {
+    fn open_observed(
+        &self,
+        open: impl FnOnce() -> io::Result<Arc<dyn DiskFile>>,
+    ) -> io::Result<Arc<dyn DiskFile>> {
         self.observer.before_open()?;
         let file = open().inspect_err(|_| self.observer.on_close())?;
         Ok(Arc::new(ObservedFile { file, observer: self.observer.clone() }))

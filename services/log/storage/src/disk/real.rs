@@ -15,7 +15,7 @@ use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
 
 use super::data_dir::DataDir;
-use super::io_mode::{ModeChange, IoMode, IoModeSelector};
+use super::io_mode::{IoMode, IoModeSelector, ModeChange};
 use super::{Disk, DiskFile, write_zeros};
 use crate::aligned::{AlignedBuf, BLOCK, align_up};
 
@@ -66,7 +66,11 @@ impl RealDisk {
         Ok((path, file))
     }
 
-    fn open_direct(&self, name: &str, mode_selector: Option<Arc<Mutex<IoModeSelector>>>) -> io::Result<Arc<dyn DiskFile>> {
+    fn open_direct(
+        &self,
+        name: &str,
+        mode_selector: Option<Arc<Mutex<IoModeSelector>>>,
+    ) -> io::Result<Arc<dyn DiskFile>> {
         let (path, file) = self.open_file(OpenOptions::new().read(true).write(true), name)?;
         let direct = if is_direct_io_safe(fstatfs(&file)?.filesystem_type()) {
             match OpenOptions::new().write(true).custom_flags(OFlag::O_DIRECT.bits()).open(&path) {
@@ -77,7 +81,8 @@ impl RealDisk {
         } else {
             None
         };
-        let round_timer = mode_selector.map(|mode_selector| RoundTimer { mode_selector, unsynced: Mutex::default() });
+        let round_timer =
+            mode_selector.map(|mode_selector| RoundTimer { mode_selector, unsynced: Mutex::default() });
         Ok(Arc::new(RealFile { data_dir: Arc::clone(&self.data_dir), path, file, direct, round_timer }))
     }
 
@@ -96,7 +101,13 @@ impl Drop for RealDisk {
 impl Disk for RealDisk {
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         let (path, file) = self.open_file(OpenOptions::new().read(true).write(true), name)?;
-        Ok(Arc::new(RealFile { data_dir: Arc::clone(&self.data_dir), path, file, direct: None, round_timer: None }))
+        Ok(Arc::new(RealFile {
+            data_dir: Arc::clone(&self.data_dir),
+            path,
+            file,
+            direct: None,
+            round_timer: None,
+        }))
     }
 
     fn open_uncached(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
@@ -110,7 +121,13 @@ impl Disk for RealDisk {
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         let (path, file) =
             self.open_file(OpenOptions::new().read(true).write(true).create(true).truncate(true), name)?;
-        Ok(Arc::new(RealFile { data_dir: Arc::clone(&self.data_dir), path, file, direct: None, round_timer: None }))
+        Ok(Arc::new(RealFile {
+            data_dir: Arc::clone(&self.data_dir),
+            path,
+            file,
+            direct: None,
+            round_timer: None,
+        }))
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
@@ -277,7 +294,9 @@ fn is_direct_io_safe(kind: FsType) -> bool {
 /// Returns whether the buffer address, length and offset are aligned for direct I/O.
 fn is_aligned(bytes: &[u8], offset: u64) -> bool {
     let is_block_multiple = |value: u64| value.is_multiple_of(BLOCK as u64);
-    is_block_multiple(offset) && is_block_multiple(bytes.len() as u64) && bytes.as_ptr().align_offset(BLOCK) == 0
+    is_block_multiple(offset)
+        && is_block_multiple(bytes.len() as u64)
+        && bytes.as_ptr().align_offset(BLOCK) == 0
 }
 
 /// Like `read_exact_at`, but a short read must end at a block boundary, so that the next read is aligned.

@@ -404,7 +404,10 @@ struct SimFile {
 }
 
 impl SimFile {
-    fn with_content<T>(&self, action: impl FnOnce(&mut State, &mut Content) -> io::Result<T>) -> io::Result<T> {
+    fn with_content<T>(
+        &self,
+        action: impl FnOnce(&mut State, &mut Content) -> io::Result<T>,
+    ) -> io::Result<T> {
         let mut state = self.state.lock();
         state.check_alive()?;
         if state.generation != self.generation {
@@ -475,7 +478,8 @@ impl DiskFile for SimFile {
             if growth > free_bytes {
                 content.write(offset, &bytes[..bytes.len() - (growth - free_bytes) as usize]);
                 let is_quota = state.quota < state.capacity;
-                let error_kind = if is_quota { io::ErrorKind::QuotaExceeded } else { io::ErrorKind::StorageFull };
+                let error_kind =
+                    if is_quota { io::ErrorKind::QuotaExceeded } else { io::ErrorKind::StorageFull };
                 return Err(error_kind.into());
             }
             content.write(offset, bytes);

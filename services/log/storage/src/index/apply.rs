@@ -9,13 +9,11 @@ use meridian_types::{
     Hlc, Lane, Offset, ProducerEpoch, ProducerId, Seq, ShardId, StreamId, TenantId, Timestamp,
 };
 
-use super::state_rows::StateRowUpdates;
 use super::row_cache::RowCache;
-use super::rows::{LaneFrame, LaneRow, OffsetsRow, LocationsRow, MAX_FRAMES_PER_ROW, Row, TimeRow};
+use super::rows::{LaneFrame, LaneRow, LocationsRow, MAX_FRAMES_PER_ROW, OffsetsRow, Row, TimeRow};
+use super::state_rows::StateRowUpdates;
 use super::transactions::{TransactionStep, TransactionUpdates};
-use super::{
-    AppliedMark, Batch, IndexError, KeyValue, LaneState, ProducerState, RecentBatch, Usage, keys,
-};
+use super::{AppliedMark, Batch, IndexError, KeyValue, LaneState, ProducerState, RecentBatch, Usage, keys};
 use crate::{Chain, FrameHeader, FrameKind, FrameLocation};
 
 /// The parts of a committed, flushed frame that the index needs.
@@ -219,7 +217,11 @@ impl<'a> ApplyRun<'a> {
         let dead_bytes = state_rows.write(kv, shard, (first_seq, &locations), &mut batch)?;
         let mut seq = first_seq;
         for locations in locations.chunks(MAX_FRAMES_PER_ROW) {
-            batch.put(LocationsRow::FAMILY, keys::location(shard, seq), LocationsRow::new(locations).encode());
+            batch.put(
+                LocationsRow::FAMILY,
+                keys::location(shard, seq),
+                LocationsRow::new(locations).encode(),
+            );
             seq = Seq(seq.0 + locations.len() as u64);
         }
         for (lane, LaneUpdate { state, first_offset: first_seq, frames }) in &lanes {

@@ -16,11 +16,7 @@ pub enum IndexError {
         "the index is damaged (a row of {}, key {}: {error}): run `meridian node rebuild-index` to \
          rebuild it from the volume, then restart the node", .family.name(), hex(.key)
     )]
-    InvalidRow {
-        family: Family,
-        key: Vec<u8>,
-        error: RowError,
-    },
+    InvalidRow { family: Family, key: Vec<u8>, error: RowError },
     /// The store has rows but no format marker: it is not an index, or it was tampered with.
     #[error(
         "the index directory contains data that is not a Meridian index (the format version is missing); use \
@@ -28,7 +24,9 @@ pub enum IndexError {
     )]
     NoFormat,
     /// The index was written by a newer version.
-    #[error("the index has format {found}, but this release supports up to {supported}: run the newer release")]
+    #[error(
+        "the index has format {found}, but this release supports up to {supported}: run the newer release"
+    )]
     NewerFormat {
         /// The stored format.
         found: u32,
@@ -48,10 +46,7 @@ pub enum IndexError {
     #[error(
         "frame {seq} of shard {shard} does not follow the previously applied frame: the replica must be fenced"
     )]
-    ChainMismatch {
-        shard: ShardId,
-        seq: Seq,
-    },
+    ChainMismatch { shard: ShardId, seq: Seq },
     /// The run contains a frame of another shard.
     #[error(
         "found a frame of shard {got} (seq {seq}) in a run of shard {shard}: a run must contain only one shard"
@@ -92,10 +87,7 @@ pub enum IndexError {
     #[error(
         "cannot update the location of frame {seq} of shard {shard}: the frame differs from the applied frame"
     )]
-    NotApplied {
-        shard: ShardId,
-        seq: Seq,
-    },
+    NotApplied { shard: ShardId, seq: Seq },
     /// An `Events` frame has no events, or would overflow the offset range.
     #[error("frame {seq} of lane {lane} has an invalid event count ({events}): the replica must be fenced")]
     InvalidEventCount {

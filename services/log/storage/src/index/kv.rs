@@ -44,16 +44,9 @@ pub enum Direction {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
     /// Sets a key.
-    Put {
-        family: Family,
-        key: Vec<u8>,
-        value: Vec<u8>,
-    },
+    Put { family: Family, key: Vec<u8>, value: Vec<u8> },
     /// Removes a key if it exists.
-    Delete {
-        family: Family,
-        key: Vec<u8>,
-    },
+    Delete { family: Family, key: Vec<u8> },
 }
 
 /// Changes that are written together.
@@ -127,9 +120,7 @@ pub enum KvError {
     #[error(
         "the index in {dir} is in use by another process: stop that process, or use another data directory"
     )]
-    InUse {
-        dir: String,
-    },
+    InUse { dir: String },
     /// Written by a newer version. Nothing was changed.
     #[error(
         "the index in {dir} has format {found}, but this release supports up to {supported}: run the \
@@ -147,9 +138,7 @@ pub enum KvError {
         "the index is damaged ({detail}): run `meridian node rebuild-index` to rebuild it from the \
          volume, then restart the node"
     )]
-    Damaged {
-        detail: String,
-    },
+    Damaged { detail: String },
     /// The disk or RocksDB failed. The operation may or may not have taken effect.
     #[error("the index cannot {operation}: {detail}")]
     Failed {

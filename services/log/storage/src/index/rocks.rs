@@ -15,7 +15,7 @@ use rocksdb::{
 };
 use rustix::process::{Pid, setpriority_process};
 
-use super::keys::{LATEST_FORMAT, FORMAT_KEY, Family, StoredFormat};
+use super::keys::{FORMAT_KEY, Family, LATEST_FORMAT, StoredFormat};
 use super::kv::Operation;
 use super::{Batch, Change, Direction, KeyRange, KeyValue, KvError, Pair};
 use crate::disk::DirectoryMovedError;
@@ -251,7 +251,10 @@ fn lower_compaction_priority() {
     }
 }
 
-fn database_options(config: &RocksConfig, write_buffers: &WriteBufferManager) -> Result<Options, rocksdb::Error> {
+fn database_options(
+    config: &RocksConfig,
+    write_buffers: &WriteBufferManager,
+) -> Result<Options, rocksdb::Error> {
     // The bindings have no setter for this option. The module documentation explains why it is set.
     let mut options = Options::default().get_options_from_string("avoid_flush_during_shutdown=true")?;
     options.create_if_missing(true);
@@ -340,10 +343,7 @@ mod tests {
 
         fn crash(mut self) -> Self {
             drop(self.kv.take());
-            Self {
-                kv: Some(open_small(self.dir.path()).expect("reopen index after crash")),
-                dir: self.dir,
-            }
+            Self { kv: Some(open_small(self.dir.path()).expect("reopen index after crash")), dir: self.dir }
         }
     }
 
@@ -372,7 +372,10 @@ mod tests {
         }
         drop(kv);
         let kv = RocksKeyValue::open(dir.path(), &config).expect("reopen index after crash");
-        let mark = kv.get(Family::Marks, b"mark").expect("a read").expect("RocksDB should have flushed automatically");
+        let mark = kv
+            .get(Family::Marks, b"mark")
+            .expect("a read")
+            .expect("RocksDB should have flushed automatically");
         let mark = u32::from_le_bytes(mark.try_into().expect("four bytes"));
         let rows = kv.scan(Family::Places, &KeyRange::all(), Direction::Forward, usize::MAX).expect("a scan");
         let expected: Vec<Pair> =
@@ -489,7 +492,8 @@ mod tests {
         // proc_pid_stat(5): the name in brackets, the state, and the nice value as the 19th field. Threads may end meanwhile.
         let nice_of = |stat: &str| {
             let (name, fields) = stat.rsplit_once(')')?;
-            name.ends_with(COMPACTION_THREAD_NAME).then(|| fields.split_whitespace().nth(16).map(str::to_owned))?
+            name.ends_with(COMPACTION_THREAD_NAME)
+                .then(|| fields.split_whitespace().nth(16).map(str::to_owned))?
         };
         let nice_values = || -> Vec<String> {
             let threads = std::fs::read_dir("/proc/self/task").expect("threads").flatten();
@@ -498,7 +502,8 @@ mod tests {
         };
         // Another test's index may have only just started the threads.
         let start = std::time::Instant::now();
-        let all_lowered = |nice_values: &[String]| nice_values.iter().all(|nice| *nice == BACKGROUND_NICE.to_string());
+        let all_lowered =
+            |nice_values: &[String]| nice_values.iter().all(|nice| *nice == BACKGROUND_NICE.to_string());
         while !all_lowered(&nice_values()) && start.elapsed().as_secs() < 10 {
             std::thread::yield_now();
         }

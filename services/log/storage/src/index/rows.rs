@@ -297,7 +297,10 @@ impl Row for LocationsRow {
     fn decode_other_version(version: u8, fields: &mut FieldReader<'_>) -> Result<Self, RowError> {
         match version {
             1 => Ok(Self { locations: vec![decode_location(fields)?], checkpoint_end: None }),
-            3 => Ok(Self { checkpoint_end: Some(Seq(fields.u64()?)), locations: vec![decode_location(fields)?] }),
+            3 => Ok(Self {
+                checkpoint_end: Some(Seq(fields.u64()?)),
+                locations: vec![decode_location(fields)?],
+            }),
             _ => Err(RowError::Version(version)),
         }
     }
@@ -539,7 +542,10 @@ mod tests {
     fn golden_values() {
         let location = "1100000000000000 2200000000000000 33000000";
         assert_golden(LocationsRow::new(&[LOCATION]), &format!("02 0100 {location}"));
-        assert_golden(LocationsRow::new(&[LOCATION; MAX_FRAMES_PER_ROW]), &format!("02 4000 {}", location.repeat(MAX_FRAMES_PER_ROW)));
+        assert_golden(
+            LocationsRow::new(&[LOCATION; MAX_FRAMES_PER_ROW]),
+            &format!("02 4000 {}", location.repeat(MAX_FRAMES_PER_ROW)),
+        );
         assert_golden(
             OffsetsRow { shard_no: ShardNo(0x5566), frames: vec![FRAME, FRAME] },
             &format!("02 6655 0200 {}", format!("44000000 7700000000000000 {location}").repeat(2)),
@@ -562,7 +568,10 @@ mod tests {
             ),
         );
         assert_golden(Usage { events: 1, bytes: 2 }, "01 0100000000000000 0200000000000000");
-        assert_golden(mark(), "01 0100000000000000 02000000 0300000000000000 cccccccccccccccccccccccccccccccc");
+        assert_golden(
+            mark(),
+            "01 0100000000000000 02000000 0300000000000000 cccccccccccccccccccccccccccccccc",
+        );
     }
 
     fn from_hex(hex: &str) -> Vec<u8> {

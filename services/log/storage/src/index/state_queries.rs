@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use meridian_types::ShardId;
 
-use super::state_rows::{SEQ_BYTES, row_key, split_value};
 use super::keys::Family;
+use super::state_rows::{SEQ_BYTES, row_key, split_value};
 use super::{Direction, Index, IndexError, KeyRange};
 use crate::Frame;
 use crate::state_row::StateRow;
@@ -31,7 +31,10 @@ impl Index {
         let pairs = self.kv.scan(Family::Cursors, &range, Direction::Forward, limit)?;
         let to_row = |(full_key, value): (Vec<u8>, Vec<u8>)| {
             split_value(&full_key, &value)?;
-            Ok(StateRow { key: Bytes::from(full_key).slice(shard_prefix_len..), value: Bytes::from(value).slice(SEQ_BYTES..) })
+            Ok(StateRow {
+                key: Bytes::from(full_key).slice(shard_prefix_len..),
+                value: Bytes::from(value).slice(SEQ_BYTES..),
+            })
         };
         pairs.into_iter().map(to_row).collect()
     }

@@ -34,7 +34,8 @@ impl StateRowUpdates {
     pub fn add(&mut self, seq: Seq, payload: &Bytes) {
         for row in StateRow::decode_all(payload).into_iter().flatten() {
             // A frame can purge only the rows of earlier frames.
-            self.purge_through = self.purge_through.max(row.purges_through().unwrap_or_default().min(seq.prev()));
+            self.purge_through =
+                self.purge_through.max(row.purges_through().unwrap_or_default().min(seq.prev()));
             let StateRow { key, value } = row;
             let len = key.len();
             if let Some((old_seq, old)) = self.rows.insert(key, (seq, value)) {
@@ -73,11 +74,13 @@ impl StateRowUpdates {
         }
         let mut dead_bytes = BTreeMap::new();
         for (seq, bytes) in overwritten {
-            let run_location = seq.0.checked_sub(first.0).and_then(|index| locations.get(usize::try_from(index).ok()?));
+            let run_location =
+                seq.0.checked_sub(first.0).and_then(|index| locations.get(usize::try_from(index).ok()?));
             let location = match run_location {
                 Some(location) => Some(*location),
-                None => find_locations_row(kv, shard, seq)?
-                    .and_then(|(first, row)| row.locations.get(usize::try_from(seq.0 - first.0).ok()?).copied()),
+                None => find_locations_row(kv, shard, seq)?.and_then(|(first, row)| {
+                    row.locations.get(usize::try_from(seq.0 - first.0).ok()?).copied()
+                }),
             };
             if let Some(location) = location {
                 *dead_bytes.entry(location.file).or_default() += bytes;

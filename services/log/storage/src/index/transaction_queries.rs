@@ -4,7 +4,9 @@ use meridian_types::{Lane, Offset, ProducerId};
 
 use super::keys;
 use super::rows::{Row, read_rows};
-use super::transactions::{AbortedRow, TransactionStatuses, OpenTransactionsRow, OpenTransaction, read_open_row};
+use super::transactions::{
+    AbortedRow, OpenTransaction, OpenTransactionsRow, TransactionStatuses, read_open_row,
+};
 use super::{Batch, Direction, Index, IndexError, KeyRange};
 
 /// Number of aborted-transaction rows read per scan.
@@ -15,13 +17,24 @@ impl Index {
     ///
     /// # Errors
     /// Fails if the index cannot be read.
-    pub fn transaction_statuses(&self, lane: Lane, from: Offset, to: Offset) -> Result<TransactionStatuses, IndexError> {
+    pub fn transaction_statuses(
+        &self,
+        lane: Lane,
+        from: Offset,
+        to: Offset,
+    ) -> Result<TransactionStatuses, IndexError> {
         // Read open transactions first, so that one which ends concurrently appears in both lists instead of neither.
-        let mut statuses = TransactionStatuses { open: read_open_row(&*self.kv, lane)?.open, aborted: Vec::new() };
+        let mut statuses =
+            TransactionStatuses { open: read_open_row(&*self.kv, lane)?.open, aborted: Vec::new() };
         let mut range =
             KeyRange::prefix_from(&keys::aborted_prefix(lane), &keys::aborted(lane, from, ProducerId(0)));
         loop {
-            let rows = self.scan_rows::<AbortedRow, _>(&range, Direction::Forward, SCAN_BATCH_ROWS, keys::parse_aborted)?;
+            let rows = self.scan_rows::<AbortedRow, _>(
+                &range,
+                Direction::Forward,
+                SCAN_BATCH_ROWS,
+                keys::parse_aborted,
+            )?;
             let is_last = rows.len() < SCAN_BATCH_ROWS;
             for ((end, producer), row) in rows {
                 statuses.aborted.push((producer, end, row));
@@ -53,8 +66,10 @@ impl Index {
     /// The index cannot be read.
     pub fn open_transactions(&self) -> Result<Vec<(Lane, OpenTransaction)>, IndexError> {
         let range = KeyRange::prefix(&[keys::OPEN_TRANSACTIONS]);
-        let rows = self
-            .scan_rows::<OpenTransactionsRow, _>(&range, Direction::Forward, usize::MAX, |key| keys::parse_lane(&key[1..]))?;
+        let rows =
+            self.scan_rows::<OpenTransactionsRow, _>(&range, Direction::Forward, usize::MAX, |key| {
+                keys::parse_lane(&key[1..])
+            })?;
         Ok(rows
             .into_iter()
             .flat_map(|(lane, row)| row.open.into_iter().map(move |open| (lane, open)))
@@ -63,7 +78,12 @@ impl Index {
 
     /// Marks the lane's open transactions as unknown when it skips frames at `offset`, since those may have held their
     /// markers.
-    pub(super) fn mark_open_as_unknown(&self, lane: Lane, offset: Offset, batch: &mut Batch) -> Result<(), IndexError> {
+    pub(super) fn mark_open_as_unknown(
+        &self,
+        lane: Lane,
+        offset: Offset,
+        batch: &mut Batch,
+    ) -> Result<(), IndexError> {
         if self.first_open_offset(lane)?.is_none() {
             return Ok(());
         }
@@ -85,8 +105,10 @@ impl Index {
         if !self.has_transactions() {
             return Ok(());
         }
-        let range =
-            KeyRange { from: keys::aborted_prefix(lane), to: Some(keys::aborted(lane, start, ProducerId(0))) };
+        let range = KeyRange {
+            from: keys::aborted_prefix(lane),
+            to: Some(keys::aborted(lane, start, ProducerId(0))),
+        };
         for (key, _) in
             read_rows::<AbortedRow, _>(&*self.kv, &range, Direction::Forward, usize::MAX, |key| {
                 Ok(key.to_vec())
@@ -137,7 +159,10 @@ mod tests {
     }
 
     fn status(index: &Index, producer: i64, offset: u64) -> TransactionStatus {
-        index.transaction_statuses(Lane::default(), Offset(offset), Offset(offset + 1)).unwrap().status(ProducerId(producer), Offset(offset))
+        index
+            .transaction_statuses(Lane::default(), Offset(offset), Offset(offset + 1))
+            .unwrap()
+            .status(ProducerId(producer), Offset(offset))
     }
 
     proptest! {
@@ -168,7 +193,10 @@ mod tests {
     fn duplicate_marker_does_not_end_next_transaction() {
         let index = index();
         apply(&index, 0, &[events(1), end(1, 1, true), events(1), end(1, 1, true)]);
-        assert_eq!([status(&index, 1, 0), status(&index, 1, 2)], [TransactionStatus::Committed, TransactionStatus::Open]);
+        assert_eq!(
+            [status(&index, 1, 0), status(&index, 1, 2)],
+            [TransactionStatus::Committed, TransactionStatus::Open]
+        );
         apply(&index, 4, &[end(1, 0, false), events(1), end(1, 0, false)]);
         assert_eq!(
             [status(&index, 1, 2), status(&index, 1, 5)],

@@ -109,14 +109,16 @@ impl TransactionUpdates {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(vacant) => vacant.insert(read_open_row(kv, lane)?),
         };
-        let index = |row: &OpenTransactionsRow, producer| row.open.iter().position(|open| open.producer == producer);
+        let index =
+            |row: &OpenTransactionsRow, producer| row.open.iter().position(|open| open.producer == producer);
         match step {
             TransactionStep::Events(producer, epoch) => {
                 if index(row, producer).is_none() {
                     row.open.push(OpenTransaction { producer, epoch, first_offset: offset, started_at });
                 }
             }
-            TransactionStep::End { producer, number, .. } if row.recent_markers.contains(&(producer, number)) => {}
+            TransactionStep::End { producer, number, .. }
+                if row.recent_markers.contains(&(producer, number)) => {}
             TransactionStep::End { producer, number, is_committed } => {
                 if number != 0 {
                     row.recent_markers.push((producer, number));

@@ -8,7 +8,7 @@ use meridian_types::{Lane, Offset, Seq, ShardId, Timestamp};
 
 use super::dead_bytes::DeadBytes;
 use super::keys::{self, COMPACTION_FORMAT, Family};
-use super::rows::{LaneRow, OffsetsRow, LocationsRow, MAX_FRAMES_PER_ROW, Row, TimeRow};
+use super::rows::{LaneRow, LocationsRow, MAX_FRAMES_PER_ROW, OffsetsRow, Row, TimeRow};
 use super::typed::{row_frames, stripe};
 use super::{AppliedMark, Batch, Direction, Index, IndexError, KeyRange, LaneState, ProducerState};
 use crate::checkpoint::DroppedEnd;
@@ -78,8 +78,12 @@ impl Index {
         let mut cache = self.apply_locks[stripe(current.shard)].lock();
         let Some(mut state) = self.lane(lane)? else { return Ok(TrimResult::default()) };
         let range = KeyRange::prefix(&keys::lane(lane));
-        let rows =
-            self.scan_rows::<OffsetsRow, _>(&range, Direction::Forward, TRIM_BATCH_ROWS, keys::parse_lane_scoped)?;
+        let rows = self.scan_rows::<OffsetsRow, _>(
+            &range,
+            Direction::Forward,
+            TRIM_BATCH_ROWS,
+            keys::parse_lane_scoped,
+        )?;
         let mut batch = Batch::default();
         let mut trimmed = TrimResult { has_more: rows.len() == TRIM_BATCH_ROWS, ..TrimResult::default() };
         // True if these are the lane's last rows.
@@ -104,7 +108,8 @@ impl Index {
             state.start = last.next_offset();
             batch.delete(OffsetsRow::FAMILY, keys::offset(lane, first));
             if removed.len() < row.frames.len() {
-                let rest = OffsetsRow { shard_no: row.shard_no, frames: row.frames[removed.len()..].to_vec() };
+                let rest =
+                    OffsetsRow { shard_no: row.shard_no, frames: row.frames[removed.len()..].to_vec() };
                 batch.put(OffsetsRow::FAMILY, keys::offset(lane, state.start), rest.encode());
                 (trimmed.has_more, is_last) = (false, false);
                 break;
@@ -138,7 +143,8 @@ impl Index {
     fn trim_times(&self, lane: Lane, start: Offset, batch: &mut Batch) -> Result<(), IndexError> {
         let range = KeyRange::prefix(&keys::lane(lane));
         let limit = TRIM_BATCH_ROWS * MAX_FRAMES_PER_ROW;
-        let times = self.scan_rows::<TimeRow, _>(&range, Direction::Forward, limit, keys::parse_lane_scoped)?;
+        let times =
+            self.scan_rows::<TimeRow, _>(&range, Direction::Forward, limit, keys::parse_lane_scoped)?;
         let before = times.iter().take_while(|(_, TimeRow(offset))| *offset < start).count();
         for ((_, time), _) in &times[..before.saturating_sub(1)] {
             batch.delete(TimeRow::FAMILY, keys::time(lane, Timestamp(*time)));
@@ -151,16 +157,23 @@ impl Index {
     ///
     /// # Errors
     /// Fails if the index cannot be read or written.
-    pub fn apply_compaction(&self, shard: ShardId, result: &CompactionResult, now: Timestamp) -> Result<(), IndexError> {
+    pub fn apply_compaction(
+        &self,
+        shard: ShardId,
+        result: &CompactionResult,
+        now: Timestamp,
+    ) -> Result<(), IndexError> {
         self.upgrade_format(COMPACTION_FORMAT)?;
         let mut cache = self.apply_locks[stripe(shard)].lock();
         let mut batch = Batch::default();
         // Each entry is (first seq, last seq, change); sorted by first seq below.
         let mut changes: Vec<(Seq, Seq, FrameChange<'_>)> = Vec::new();
-        changes.extend(result.moved.iter().map(|moved| (moved.0.seq, moved.0.last_seq(), FrameChange::Moved(moved))));
         changes.extend(
-            result.dropped.iter().map(|(run, checkpoint_location)| (run.first(), run.last(), FrameChange::Dropped(*checkpoint_location))),
+            result.moved.iter().map(|moved| (moved.0.seq, moved.0.last_seq(), FrameChange::Moved(moved))),
         );
+        changes.extend(result.dropped.iter().map(|(run, checkpoint_location)| {
+            (run.first(), run.last(), FrameChange::Dropped(*checkpoint_location))
+        }));
         changes.sort_by_key(|(first, ..)| *first);
         let mut offsets: BTreeMap<(Lane, Offset), OffsetsRow> = BTreeMap::new();
         // Bytes of checkpoints in other files that the new checkpoints supersede.
@@ -182,7 +195,8 @@ impl Index {
                         rows.frames.insert(*first, (*checkpoint_location, Some(*last)));
                     }
                     FrameChange::Moved((header, from, to)) => {
-                        let Some((existing, _)) = rows.frames.get_mut(first).filter(|(existing, _)| existing == from)
+                        let Some((existing, _)) =
+                            rows.frames.get_mut(first).filter(|(existing, _)| existing == from)
                         else {
                             continue;
                         };
@@ -229,7 +243,12 @@ impl Index {
     ///
     /// # Errors
     /// Fails if `run` does not start directly after the applied mark, or if the index cannot be read or written.
-    pub fn skip(&self, shard: ShardId, run: &DroppedRun, location: FrameLocation) -> Result<SkipCounts, IndexError> {
+    pub fn skip(
+        &self,
+        shard: ShardId,
+        run: &DroppedRun,
+        location: FrameLocation,
+    ) -> Result<SkipCounts, IndexError> {
         self.upgrade_format(COMPACTION_FORMAT)?;
         let mut cache = self.apply_locks[stripe(shard)].lock();
         let expected = self.applied(shard)?.map_or(Seq::ZERO, |mark| mark.seq).next();
@@ -302,8 +321,12 @@ impl Index {
         let mut next = self.locations_row(shard, first)?.map_or(first, |(key, _)| key);
         while next <= last {
             let range = KeyRange::prefix_from(&keys::shard(shard), &keys::location(shard, next));
-            let rows =
-                self.scan_rows::<LocationsRow, _>(&range, Direction::Forward, TRIM_BATCH_ROWS, keys::parse_location)?;
+            let rows = self.scan_rows::<LocationsRow, _>(
+                &range,
+                Direction::Forward,
+                TRIM_BATCH_ROWS,
+                keys::parse_location,
+            )?;
             if rows.is_empty() {
                 break;
             }
@@ -314,7 +337,10 @@ impl Index {
                 next = row.last(key).next();
                 locations.row_keys.insert(key);
                 locations.frames.extend(
-                    (key.0..).map(Seq).zip(row.locations).map(|(seq, location)| (seq, (location, row.checkpoint_end))),
+                    (key.0..)
+                        .map(Seq)
+                        .zip(row.locations)
+                        .map(|(seq, location)| (seq, (location, row.checkpoint_end))),
                 );
             }
         }
@@ -341,18 +367,27 @@ impl FrameLocations {
         let mut first = Seq::ZERO;
         let mut flush_run = |first: Seq, run: &mut Vec<FrameLocation>| {
             if !run.is_empty() {
-                batch.put(LocationsRow::FAMILY, keys::location(shard, first), LocationsRow::new(run).encode());
+                batch.put(
+                    LocationsRow::FAMILY,
+                    keys::location(shard, first),
+                    LocationsRow::new(run).encode(),
+                );
                 run.clear();
             }
         };
         let mut checkpoints = Vec::new();
         for (seq, (location, checkpoint_end)) in self.frames {
-            if checkpoint_end.is_some() || run.len() == MAX_FRAMES_PER_ROW || seq.0 != first.0 + run.len() as u64 {
+            if checkpoint_end.is_some()
+                || run.len() == MAX_FRAMES_PER_ROW
+                || seq.0 != first.0 + run.len() as u64
+            {
                 flush_run(first, &mut run);
                 first = seq;
             }
             match checkpoint_end {
-                Some(_) => checkpoints.push((seq, LocationsRow { locations: vec![location], checkpoint_end })),
+                Some(_) => {
+                    checkpoints.push((seq, LocationsRow { locations: vec![location], checkpoint_end }))
+                }
                 None => run.push(location),
             }
         }

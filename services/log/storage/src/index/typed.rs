@@ -7,12 +7,12 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use meridian_types::{Lane, Offset, ProducerId, Seq, ShardId, StreamId, TenantId, Timestamp};
 use parking_lot::Mutex;
 
-use super::apply::{FrameEffects, ApplyRun};
+use super::apply::{ApplyRun, FrameEffects};
 use super::changes::LaneChanges;
 use super::dead_bytes::{DeadBytes, DeadBytesByFile};
-use super::keys::{self, COMPACTION_FORMAT, LATEST_FORMAT, FORMAT_KEY, Family, StoredFormat, BASE_FORMAT};
+use super::keys::{self, BASE_FORMAT, COMPACTION_FORMAT, FORMAT_KEY, Family, LATEST_FORMAT, StoredFormat};
 use super::row_cache::RowCache;
-use super::rows::{LaneRow, OffsetsRow, LocationsRow, Row, TimeRow, find_locations_row, read_row, read_rows};
+use super::rows::{LaneRow, LocationsRow, OffsetsRow, Row, TimeRow, find_locations_row, read_row, read_rows};
 use super::{
     AppliedMark, Batch, Direction, IndexError, KeyRange, KeyValue, KvError, LaneState, ProducerState,
     RowError, Usage,
@@ -85,7 +85,9 @@ impl Index {
             StoredFormat::Current => {}
             // Upgrade before writing any row that the older version cannot read.
             StoredFormat::Older => write_format(&*kv, BASE_FORMAT)?,
-            StoredFormat::Newer(found) => return Err(IndexError::NewerFormat { found, supported: LATEST_FORMAT }),
+            StoredFormat::Newer(found) => {
+                return Err(IndexError::NewerFormat { found, supported: LATEST_FORMAT });
+            }
             StoredFormat::Invalid => {
                 let (family, key) = (Family::Default, FORMAT_KEY.to_vec());
                 return Err(IndexError::InvalidRow { family, key, error: RowError::Value("not a format") });
@@ -101,7 +103,8 @@ impl Index {
         }
         let dead_bytes = Mutex::new(DeadBytes::read_all(&*kv)?);
         let stored_format = kv.get(Family::Default, FORMAT_KEY)?.and_then(|value| value.try_into().ok());
-        let format = (AtomicU32::new(stored_format.map_or(BASE_FORMAT, u32::from_le_bytes)), Mutex::default());
+        let format =
+            (AtomicU32::new(stored_format.map_or(BASE_FORMAT, u32::from_le_bytes)), Mutex::default());
         let (apply_locks, durable_marks, changes) = Default::default();
         let index = Self { kv, apply_locks, dead_bytes, durable_marks, format, changes };
         // Nothing has been written since opening, so every stored mark is durable.
@@ -142,7 +145,11 @@ impl Index {
     ///
     /// # Errors
     /// Fails without changes if a frame is not applied, or its lane or offset differs from the applied frame.
-    pub fn relocate(&self, shard: ShardId, frames: &[(FrameHeader, FrameLocation)]) -> Result<(), IndexError> {
+    pub fn relocate(
+        &self,
+        shard: ShardId,
+        frames: &[(FrameHeader, FrameLocation)],
+    ) -> Result<(), IndexError> {
         let _guard = self.apply_locks[stripe(shard)].lock();
         let applied = self.applied(shard)?.map_or(Seq::ZERO, |mark| mark.seq);
         let mut locations = BTreeMap::new();
@@ -156,7 +163,8 @@ impl Index {
             let existing = self.locations_row(shard, seq)?.filter(|(_, row)| row.checkpoint_end.is_none());
             let Some((first, row)) = existing else { return not_applied };
             let row = locations.entry(first).or_insert(row);
-            let Some(existing) = row_index(seq.0 - first.0).and_then(|index| row.locations.get_mut(index)) else {
+            let Some(existing) = row_index(seq.0 - first.0).and_then(|index| row.locations.get_mut(index))
+            else {
                 return not_applied;
             };
             *existing = *location;
@@ -170,7 +178,9 @@ impl Index {
                     (frame.base_offset, frame.shard, frame.seq, frame.events)
                         == (base, shard, seq, header.events)
                 });
-                let Some(existing) = existing.and_then(|index| row.frames.get_mut(index)) else { return not_applied };
+                let Some(existing) = existing.and_then(|index| row.frames.get_mut(index)) else {
+                    return not_applied;
+                };
                 existing.location = *location;
             }
         }
@@ -208,19 +218,30 @@ impl Index {
     /// `None` if the frame was not dropped.
     pub fn dropped(&self, shard: ShardId, seq: Seq) -> Result<Option<(Seq, Seq, FrameLocation)>, IndexError> {
         let Some((first, row)) = self.locations_row(shard, seq)? else { return Ok(None) };
-        let run = row.checkpoint_end.zip(row.locations.first()).map(|(last, location)| (first, last, *location));
+        let run =
+            row.checkpoint_end.zip(row.locations.first()).map(|(last, location)| (first, last, *location));
         Ok(run.filter(|(_, last, _)| seq <= *last))
     }
 
     /// Returns up to `limit` frame locations from `from` onwards, in seq order. A dropped range appears as a checkpoint
     /// at its first seq, which may precede `from`.
-    pub fn locations(&self, shard: ShardId, from: Seq, limit: usize) -> Result<Vec<(Seq, FrameLocation)>, IndexError> {
+    pub fn locations(
+        &self,
+        shard: ShardId,
+        from: Seq,
+        limit: usize,
+    ) -> Result<Vec<(Seq, FrameLocation)>, IndexError> {
         let mut next = self.locations_row(shard, from)?.map_or(from, |(first, _)| first);
         let mut locations = Vec::new();
         while locations.len() < limit {
             let range = KeyRange::prefix_from(&keys::shard(shard), &keys::location(shard, next));
             let scan_limit = SCAN_BATCH_ROWS.min(limit);
-            let rows = self.scan_rows::<LocationsRow, _>(&range, Direction::Forward, scan_limit, keys::parse_location)?;
+            let rows = self.scan_rows::<LocationsRow, _>(
+                &range,
+                Direction::Forward,
+                scan_limit,
+                keys::parse_location,
+            )?;
             let is_last = rows.len() < scan_limit;
             for ((_, first), row) in rows {
                 let last = row.last(first);
@@ -260,7 +281,8 @@ impl Index {
     /// Returns the frame that holds `offset`, or `None` if the offset is outside the lane's range.
     pub fn locate(&self, lane: Lane, offset: Offset) -> Result<Option<IndexedFrame>, IndexError> {
         let Some((first, row)) = self.offsets_row(lane, offset)? else { return Ok(None) };
-        let contains_offset = |frame: &IndexedFrame| (frame.base_offset..frame.next_offset()).contains(&offset);
+        let contains_offset =
+            |frame: &IndexedFrame| (frame.base_offset..frame.next_offset()).contains(&offset);
         Ok(row_frames(lane, first, &row).find(contains_offset))
     }
 
@@ -271,8 +293,12 @@ impl Index {
         while frames.len() < limit {
             let range = KeyRange::prefix_from(&keys::lane(lane), &keys::offset(lane, next));
             let scan_limit = SCAN_BATCH_ROWS.min(limit);
-            let rows =
-                self.scan_rows::<OffsetsRow, _>(&range, Direction::Forward, scan_limit, keys::parse_lane_scoped)?;
+            let rows = self.scan_rows::<OffsetsRow, _>(
+                &range,
+                Direction::Forward,
+                scan_limit,
+                keys::parse_lane_scoped,
+            )?;
             let is_last = rows.len() < scan_limit;
             for ((_, first), row) in rows {
                 for frame in row_frames(lane, Offset(first), &row) {
@@ -421,8 +447,13 @@ fn write_format(kv: &dyn KeyValue, format: u32) -> Result<(), KvError> {
 pub(super) fn row_frames(lane: Lane, first: Offset, row: &OffsetsRow) -> impl Iterator<Item = IndexedFrame> {
     let shard = ShardId { origin: lane.origin, no: row.shard_no };
     row.frames.iter().scan(first, move |next, frame| {
-        let indexed =
-            IndexedFrame { base_offset: *next, events: frame.events, shard, seq: frame.seq, location: frame.location };
+        let indexed = IndexedFrame {
+            base_offset: *next,
+            events: frame.events,
+            shard,
+            seq: frame.seq,
+            location: frame.location,
+        };
         *next = indexed.next_offset();
         Some(indexed)
     })

@@ -163,7 +163,13 @@ impl VolumeContents {
         missing
     }
 
-    fn add_frame(&mut self, header: &FrameHeader, location: FrameLocation, is_moved: bool, mark: Option<&AppliedMark>) {
+    fn add_frame(
+        &mut self,
+        header: &FrameHeader,
+        location: FrameLocation,
+        is_moved: bool,
+        mark: Option<&AppliedMark>,
+    ) {
         let id = header.shard_id();
         let shard = self.shards.entry(id).or_default();
         shard.frames += 1;

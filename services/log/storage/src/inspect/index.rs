@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use meridian_types::{Lane, ShardId};
 
-use crate::index::keys::{LATEST_FORMAT, FORMAT_KEY};
+use crate::index::keys::{FORMAT_KEY, LATEST_FORMAT};
 use crate::index::{
     AppliedMark, Batch, Direction, Family, Index, IndexError, KeyRange, KeyValue, KvError, LaneState, Pair,
     RocksKeyValue,

@@ -4,8 +4,8 @@
 //! it reports what a start would find.
 
 mod contents;
-mod sealed_files;
 mod index;
+mod sealed_files;
 
 use std::cell::RefCell;
 use std::io;
@@ -13,9 +13,9 @@ use std::sync::Arc;
 
 use meridian_types::{Seq, ShardId};
 
-pub use contents::{VolumeContents, FileContents, LaneContents, ShardContents};
-pub use sealed_files::SealedFilesReport;
+pub use contents::{FileContents, LaneContents, ShardContents, VolumeContents};
 pub use index::StoredIndex;
+pub use sealed_files::SealedFilesReport;
 
 use crate::aligned::{AlignedBuf, BLOCK};
 use crate::disk::{Disk, ReadOnlyDisk};

@@ -11,7 +11,8 @@ use crate::aligned::BLOCK;
 use crate::disk::{DirectoryMovedError, ReadOnlyDisk};
 use crate::identity::DiskIdentity;
 use crate::volume::{
-    Damage, DamageKind, FileHeaderError, ScannedEntry, ScannedFile, VolumeError, file_name, read_released_files,
+    Damage, DamageKind, FileHeaderError, ScannedEntry, ScannedFile, VolumeError, file_name,
+    read_released_files,
 };
 
 /// The result of checking a volume's sealed files.
@@ -51,7 +52,10 @@ impl SealedFilesReport {
             let name = file_name(*number);
             let scanned = match scan_file(disk, &secret, *number) {
                 Ok(scanned) => scanned,
-                Err(error) if error.kind() == io::ErrorKind::NotFound && !DirectoryMovedError::is_cause_of(&error) => {
+                Err(error)
+                    if error.kind() == io::ErrorKind::NotFound
+                        && !DirectoryMovedError::is_cause_of(&error) =>
+                {
                     continue;
                 }
                 Err(source) => return Err(VolumeError::Io { action: "read", name, source }),
@@ -60,7 +64,8 @@ impl SealedFilesReport {
                 return Err(VolumeError::Newer { name, detail: format!("on-disk format {version}") });
             }
             // A file is started only after all earlier rounds are synced.
-            if let (Some(RoundsEnd { file, offset, next_round }), Ok(header)) = (prev_end.take(), &scanned.header)
+            if let (Some(RoundsEnd { file, offset, next_round }), Ok(header)) =
+                (prev_end.take(), &scanned.header)
                 && file + 1 == *number
             {
                 report.record_lost_rounds(file, offset, next_round, header.first_round);

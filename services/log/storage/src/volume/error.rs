@@ -82,16 +82,10 @@ pub enum WriteError {
 pub enum ReadError {
     /// A disk read failed.
     #[error("cannot read {location:?}: {source}")]
-    Io {
-        location: FrameLocation,
-        source: io::Error,
-    },
+    Io { location: FrameLocation, source: io::Error },
     /// The bytes are damaged: quarantine the frame and fetch it elsewhere.
     #[error("the frame at {location:?} is damaged: {source}")]
-    Damaged {
-        location: FrameLocation,
-        source: FrameError,
-    },
+    Damaged { location: FrameLocation, source: FrameError },
     /// The location is in an unknown file or beyond the synced data.
     #[error("{0:?} is outside the volume")]
     OutOfBounds(FrameLocation),

@@ -177,7 +177,7 @@ mod tests {
     use std::sync::atomic::AtomicUsize;
 
     use super::*;
-    use crate::disk::{SimDisk, DiskObserver, ObservedDisk};
+    use crate::disk::{DiskObserver, ObservedDisk, SimDisk};
 
     /// Simulates a limit on open files.
     struct FdLimit {
@@ -209,7 +209,10 @@ mod tests {
             let fd_limit = Arc::new(FdLimit { open_count: AtomicUsize::new(0), limit });
             let disk = Arc::new(ObservedDisk::new(Arc::new(disk), fd_limit.clone()));
             let files = VolumeFiles::new(disk.clone());
-            let files = VolumeFiles { cache: Arc::new(OpenFileCache { disk, capacity, lru: Mutex::default() }), ..files };
+            let files = VolumeFiles {
+                cache: Arc::new(OpenFileCache { disk, capacity, lru: Mutex::default() }),
+                ..files
+            };
             for number in 0..40 {
                 files.add(number, 8);
             }

@@ -21,7 +21,7 @@
 //! A released file may be recycled. Its old contents have another generation and count as free space, because the
 //! generation is the file number and numbers are never reused.
 
-use super::released::{RANGE_BYTES, MAX_RANGES, ReleasedFiles};
+use super::released::{MAX_RANGES, RANGE_BYTES, ReleasedFiles};
 use crate::aligned::{AlignedBuf, BLOCK};
 use crate::disk::DiskFile;
 use crate::identity::{DISK_FORMAT, Secret};
@@ -116,10 +116,15 @@ impl FileHeader {
     /// Reads a header block.
     pub fn decode(bytes: &[u8], secret: &Secret) -> Result<Self, FileHeaderError> {
         let block = bytes.first_chunk::<BLOCK>().ok_or(FileHeaderError::Damaged)?;
-        let u64_at = |offset: usize| block[offset..offset + 8].iter().rev().fold(0u64, |n, b| n << 8 | u64::from(*b));
+        let u64_at =
+            |offset: usize| block[offset..offset + 8].iter().rev().fold(0u64, |n, b| n << 8 | u64::from(*b));
         let u32_at = |offset: usize| (u64_at(offset) & 0xffff_ffff) as u32;
-        let stored_crc =
-            u32::from_le_bytes([block[CRC_OFFSET], block[CRC_OFFSET + 1], block[CRC_OFFSET + 2], block[CRC_OFFSET + 3]]);
+        let stored_crc = u32::from_le_bytes([
+            block[CRC_OFFSET],
+            block[CRC_OFFSET + 1],
+            block[CRC_OFFSET + 2],
+            block[CRC_OFFSET + 3],
+        ]);
         if block[..8] != *MAGIC || crc(secret, &block[..CRC_OFFSET]) != stored_crc {
             return Err(FileHeaderError::Damaged);
         }

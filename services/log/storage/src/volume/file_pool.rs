@@ -22,8 +22,8 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 
 use super::error::WriteError;
-use super::file_header::file_name;
 use super::file_cache::is_out_of_files;
+use super::file_header::file_name;
 use super::fill_rate::FillRate;
 use super::reserve::Reserve;
 use super::zeroing::ZeroingBenefit;
@@ -94,11 +94,15 @@ impl FilePool {
         let mut next = 0;
         for name in disk.list()? {
             let Some(rest) = name.strip_prefix(FILE_PREFIX) else { continue };
-            let number = rest.trim_end_matches(PARTIAL_SUFFIX).trim_end_matches(RECYCLED_SUFFIX).parse::<u64>();
+            let number =
+                rest.trim_end_matches(PARTIAL_SUFFIX).trim_end_matches(RECYCLED_SUFFIX).parse::<u64>();
             next = next.max(number.map_or(0, |n| n + 1));
             // A file loses its `.part` suffix only after a sync, so only the length needs checking: the configured
             // file size may have changed.
-            if !rest.ends_with(PARTIAL_SUFFIX) && !rest.ends_with(RECYCLED_SUFFIX) && disk.open(&name)?.len()? == file_bytes {
+            if !rest.ends_with(PARTIAL_SUFFIX)
+                && !rest.ends_with(RECYCLED_SUFFIX)
+                && disk.open(&name)?.len()? == file_bytes
+            {
                 ready.push_back(name);
             } else {
                 disk.remove(&name)?;
@@ -347,7 +351,8 @@ impl FilePool {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let name = format!("{FILE_PREFIX}{id:010}");
         let partial_name = format!("{name}{PARTIAL_SUFFIX}");
-        let result = self.allocate_file(&partial_name, method).and_then(|()| self.disk.rename(&partial_name, &name));
+        let result =
+            self.allocate_file(&partial_name, method).and_then(|()| self.disk.rename(&partial_name, &name));
         match result {
             Ok(()) => {
                 self.disk_full.store(false, Ordering::Release);
@@ -387,10 +392,12 @@ impl FilePool {
     fn write_zeros(&self, name: &str, duty_percent: u32) -> io::Result<()> {
         // Bypass the page cache, since the zeros are never read.
         let file = self.disk.open_uncached(name)?;
-        let chunk = if duty_percent < 100 { ZERO_CHUNK_BYTES } else { SYNC_INTERVAL_BYTES }.min(self.file_bytes);
+        let chunk =
+            if duty_percent < 100 { ZERO_CHUNK_BYTES } else { SYNC_INTERVAL_BYTES }.min(self.file_bytes);
         let zeros = AlignedBuf::zeroed(chunk as usize);
         let mut fill_rate = FillRate::default();
-        let (mut offset, mut last_written, mut since) = (0, self.written_bytes.load(Ordering::Relaxed), Instant::now());
+        let (mut offset, mut last_written, mut since) =
+            (0, self.written_bytes.load(Ordering::Relaxed), Instant::now());
         while offset < self.file_bytes {
             let start = Instant::now();
             let len = chunk.min(self.file_bytes - offset);
@@ -404,7 +411,8 @@ impl FilePool {
             if duty_percent >= 100 || offset == self.file_bytes || self.has_waiter.load(Ordering::Relaxed) {
                 continue;
             }
-            let remaining = self.remaining_in_file.load(Ordering::Relaxed) + self.ready.lock().len() as u64 * self.file_bytes;
+            let remaining = self.remaining_in_file.load(Ordering::Relaxed)
+                + self.ready.lock().len() as u64 * self.file_bytes;
             let remaining = remaining.saturating_sub(self.file_bytes / READY_MARGIN_DIVISOR);
             thread::sleep(fill_rate.pause(len, elapsed, self.file_bytes - offset, remaining, duty_percent));
             let written = self.written_bytes.load(Ordering::Relaxed);
@@ -420,7 +428,8 @@ impl FilePool {
 
     /// Waits while rounds are large and zeroing does not pay, then checks again that `missing` bytes fit.
     fn wait_until_zeroing_pays(&self, missing: u64) -> io::Result<()> {
-        let is_worth_it = || !self.last_round_large.load(Ordering::Relaxed) || self.zeroing.lock().is_worthwhile();
+        let is_worth_it =
+            || !self.last_round_large.load(Ordering::Relaxed) || self.zeroing.lock().is_worthwhile();
         if is_worth_it() {
             return Ok(());
         }

@@ -32,9 +32,20 @@ impl FillRate {
     }
 
     /// Returns the pause after zeroing one chunk. At most `duty_percent` of the time is spent writing.
-    pub fn pause(self, chunk_bytes: u64, write_time: Duration, remaining_bytes: u64, bytes_until_needed: u64, duty_percent: u32) -> Duration {
-        let target_time = Duration::from_secs_f64(chunk_bytes as f64 / self.zeroing_rate(remaining_bytes, bytes_until_needed));
-        target_time.saturating_sub(write_time).max(write_time * (100 - duty_percent.min(100)) / duty_percent.max(1))
+    pub fn pause(
+        self,
+        chunk_bytes: u64,
+        write_time: Duration,
+        remaining_bytes: u64,
+        bytes_until_needed: u64,
+        duty_percent: u32,
+    ) -> Duration {
+        let target_time = Duration::from_secs_f64(
+            chunk_bytes as f64 / self.zeroing_rate(remaining_bytes, bytes_until_needed),
+        );
+        target_time
+            .saturating_sub(write_time)
+            .max(write_time * (100 - duty_percent.min(100)) / duty_percent.max(1))
     }
 }
 
@@ -52,7 +63,8 @@ mod tests {
         let (mut fill_rate, mut seconds, mut busy) = (FillRate::default(), 0.0, 0.0);
         for chunk in 0..FILE / CHUNK_BYTES {
             let bytes_until_needed = bytes_until_needed.saturating_sub((rate * seconds) as u64 + FILE / 4);
-            let pause = fill_rate.pause(CHUNK_BYTES, write_time, FILE - chunk * CHUNK_BYTES, bytes_until_needed, 50);
+            let pause =
+                fill_rate.pause(CHUNK_BYTES, write_time, FILE - chunk * CHUNK_BYTES, bytes_until_needed, 50);
             let elapsed = write_time + pause;
             fill_rate.record((rate * elapsed.as_secs_f64()) as u64, elapsed);
             seconds += elapsed.as_secs_f64();

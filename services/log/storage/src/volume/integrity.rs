@@ -7,7 +7,7 @@ use crc32c::{crc32c_append, crc32c_combine};
 
 use crate::frame::{FRAME_HEADER_BYTES, FrameHeader};
 use crate::record::{RECORD_BYTES, RECORD_KIND_MIN};
-use crate::round::{RoundHeader, CrcSeed};
+use crate::round::{CrcSeed, RoundHeader};
 
 /// The extent to which a round's entries are intact.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,7 +23,11 @@ pub(super) enum RoundIntegrity {
 impl RoundIntegrity {
     /// Classifies a round whose CRC does not match.
     pub fn classify_damaged(header: &RoundHeader, seed: CrcSeed, body: &[u8]) -> Self {
-        if crc_from_headers(seed, body) == Some(header.body_crc) { Self::PayloadsDamaged } else { Self::Unknown }
+        if crc_from_headers(seed, body) == Some(header.body_crc) {
+            Self::PayloadsDamaged
+        } else {
+            Self::Unknown
+        }
     }
 }
 

@@ -6,22 +6,22 @@
 
 mod error;
 mod extent;
-mod file_header;
 mod file_cache;
-mod reserve_loan;
+mod file_header;
+mod file_pool;
 mod fill_rate;
+mod integrity;
 mod reader;
 mod recovery;
 mod released;
 mod replay;
 mod replay_point;
 mod reserve;
+mod reserve_loan;
 mod scan;
-mod span_reader;
 mod span_cache;
-mod file_pool;
+mod span_reader;
 mod survey;
-mod integrity;
 mod zeroing;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -35,35 +35,35 @@ use meridian_types::{Seq, ShardId};
 pub use error::{ReadError, VolumeError, WriteError};
 pub use extent::Extent;
 pub use file_header::{FileHeader, FileHeaderError, file_name, file_number};
+pub(crate) use file_pool::FilePool;
+use file_pool::has_leftovers;
 pub use reader::VolumeReader;
 pub use recovery::{Damage, DamageKind, Recovered, TornTail};
 pub use released::ReleasedFiles;
 pub use replay::RecoveredShard;
-pub use replay_point::{ReplayPoint, PendingReplayPoints};
+pub use replay_point::{PendingReplayPoints, ReplayPoint};
 pub(crate) use reserve::free_space_for_startup;
 pub use scan::{ScannedEntry, ScannedFile, ScannedRound};
 pub use span_reader::SpanReader;
-pub(crate) use file_pool::FilePool;
-use file_pool::has_leftovers;
 pub(crate) use survey::read_released_files;
 pub use survey::survey;
 
 use crate::aligned::BLOCK;
 use crate::disk::{Disk, is_full};
 use crate::identity::DiskIdentity;
+use crate::invariants;
 use crate::location::FrameLocation;
 use crate::record::{Entry, Promise};
 use crate::round::RoundBuilder;
-use crate::invariants;
 use file_cache::{VolumeFiles, is_out_of_files};
-use reserve_loan::ReserveLoan;
-use recovery::{WritePosition, Recovery, max_round_len, padded_round_len};
+use recovery::{Recovery, WritePosition, max_round_len, padded_round_len};
 use replay_point::EMPTY_LOG;
+use reserve_loan::ReserveLoan;
 use span_cache::SpanCache;
 use survey::DirListing;
 
 /// The marker shows that the directory had volume files, which distinguishes data loss from a new volume.
-use crate::identity::VOLUME_MARKER_FILE as MADE;
+use crate::identity::VOLUME_MARKER_FILE;
 
 /// Maximum number of records rewritten per round when files are released.
 const MAX_RECORDS_PER_ROUND: usize = 1024;
@@ -208,7 +208,8 @@ impl Volume {
         config.check()?;
         let dir_error =
             |action| move |source| VolumeError::Io { action, name: "the data directory".into(), source };
-        let DirListing { identity, has_marker, numbers, awaiting_removal, released } = DirListing::read(&*disk)?;
+        let DirListing { identity, has_marker, numbers, awaiting_removal, released } =
+            DirListing::read(&*disk)?;
         // Recovery relies on the file names, so make them durable first.
         disk.sync_dir().map_err(dir_error("sync"))?;
         let outcome = Recovery::run(
@@ -226,9 +227,11 @@ impl Volume {
             disk.remove(&name).map_err(|source| VolumeError::Io { action: "remove", name, source })?;
         }
 
-        let pool = FilePool::open(Arc::clone(&disk), config.file_bytes, config.reserve_bytes, config.spare_files)
-            .map_err(dir_error("tidy"))?;
-        let loan = ReserveLoan::detect(outcome.has_new_frames, pool.reserve()).map_err(dir_error("measure"))?;
+        let pool =
+            FilePool::open(Arc::clone(&disk), config.file_bytes, config.reserve_bytes, config.spare_files)
+                .map_err(dir_error("tidy"))?;
+        let loan =
+            ReserveLoan::detect(outcome.has_new_frames, pool.reserve()).map_err(dir_error("measure"))?;
         // Applied or moved frames once existed here, so the log continues after them even if they are lost.
         let tail = |(id, recovered_shard): (&ShardId, &RecoveredShard)| {
             let last = recovered_shard.last.map_or(Seq::ZERO, |header| header.last_seq());
@@ -238,10 +241,14 @@ impl Volume {
         };
         let recovered = &outcome.recovered;
         let tails = recovered.shards.iter().map(tail).collect();
-        let promise_hidden = recovered.shards.iter().filter(|(_, recovered_shard)| recovered_shard.promise_hidden);
+        let promise_hidden =
+            recovered.shards.iter().filter(|(_, recovered_shard)| recovered_shard.promise_hidden);
         let promise_hidden = promise_hidden.map(|(shard, _)| *shard).collect();
-        let doubts =
-            recovered.shards.iter().filter_map(|(shard, recovered_shard)| Some((*shard, recovered_shard.doubt?))).collect();
+        let doubts = recovered
+            .shards
+            .iter()
+            .filter_map(|(shard, recovered_shard)| Some((*shard, recovered_shard.doubt?)))
+            .collect();
         let is_clean = recovered.damage.is_empty() && recovered.shards.values().all(RecoveredShard::is_clean);
         let mut volume = Self {
             disk,
@@ -294,8 +301,12 @@ impl Volume {
             self.roll().map_err(to_volume_error)?;
         }
         if !has_marker {
-            let result = self.disk.create(MADE).and_then(|_| self.disk.sync_dir());
-            result.map_err(|source| VolumeError::Io { action: "create", name: MADE.into(), source })?;
+            let result = self.disk.create(VOLUME_MARKER_FILE).and_then(|_| self.disk.sync_dir());
+            result.map_err(|source| VolumeError::Io {
+                action: "create",
+                name: VOLUME_MARKER_FILE.into(),
+                source,
+            })?;
         }
         self.write_empty_round().map_err(to_volume_error)?;
         Ok(())
@@ -512,11 +523,17 @@ impl Volume {
         let (file, start) = self.write_staged()?;
         self.last_is_empty = false;
         locations.extend(
-            self.staged.iter().map(|staged| staged.map(|(offset, len)| FrameLocation { file, offset: start + offset, len })),
+            self.staged.iter().map(|staged| {
+                staged.map(|(offset, len)| FrameLocation { file, offset: start + offset, len })
+            }),
         );
-        let resolve_location = |location: FrameLocation| FrameLocation { file, offset: start + location.offset, ..location };
+        let resolve_location =
+            |location: FrameLocation| FrameLocation { file, offset: start + location.offset, ..location };
         let tails = self.staged_tails.drain();
-        self.tails.extend(tails.map(|(shard, tail)| (shard, Tail { location: tail.location.map(resolve_location), ..tail })));
+        self.tails
+            .extend(tails.map(|(shard, tail)| {
+                (shard, Tail { location: tail.location.map(resolve_location), ..tail })
+            }));
         for promise in self.staged_promises.drain(..) {
             self.promise_hidden.remove(&promise.shard);
             self.promises.insert(promise.shard, promise);
@@ -546,7 +563,8 @@ impl Volume {
 
     /// Writes an empty round if the file has space, which it always has after a non-empty round.
     fn write_empty_round(&mut self) -> Result<bool, WriteError> {
-        let has_room = self.current.as_ref().is_some_and(|current| current.offset + BLOCK as u64 <= current.len);
+        let has_room =
+            self.current.as_ref().is_some_and(|current| current.offset + BLOCK as u64 <= current.len);
         if !has_room {
             return Ok(false);
         }
@@ -566,7 +584,8 @@ impl Volume {
         } else {
             Ok(())
         };
-        let bytes = self.round.seal(&self.identity.secret, current.generation, self.next_round, current.offset);
+        let bytes =
+            self.round.seal(&self.identity.secret, current.generation, self.next_round, current.offset);
         // A misaligned write would silently go through the page cache.
         debug_assert!(current.offset.is_multiple_of(BLOCK as u64) && bytes.as_ptr().align_offset(BLOCK) == 0);
         let started_at = Instant::now();
@@ -630,8 +649,11 @@ impl Volume {
         }
         self.disk.sync_dir().map_err(WriteError::Fatal)?;
         // Reopen the file under its final name.
-        let file =
-            self.files.cache().retry_on_fd_limit(|| self.disk.open_for_rounds(&name)).map_err(WriteError::Fatal)?;
+        let file = self
+            .files
+            .cache()
+            .retry_on_fd_limit(|| self.disk.open_for_rounds(&name))
+            .map_err(WriteError::Fatal)?;
         let (number, offset) = (header.number, header.data_offset());
         self.files.add(number, offset);
         self.first_rounds.insert(number, header.first_round);
@@ -705,7 +727,11 @@ impl Volume {
         Ok(released_files)
     }
 
-    fn write_release(&mut self, released: ReleasedFiles, applied: &[(ShardId, Seq)]) -> Result<(), WriteError> {
+    fn write_release(
+        &mut self,
+        released: ReleasedFiles,
+        applied: &[(ShardId, Seq)],
+    ) -> Result<(), WriteError> {
         let promises = self.promises.values().map(|promise| Entry::Promise(*promise));
         let ends = self.tails.iter().filter(|_| invariants::must_restate_ends());
         let ends = ends.map(|(shard, tail)| (*shard, tail.seq.next()));
@@ -753,7 +779,8 @@ impl Volume {
             return None;
         }
         let next = self.first_rounds.range(file + 1..).next().map(|(_, round)| *round)?;
-        let last = self.released.next_released_round(first + 1).map_or(next, |released| released.min(next)) - 1;
+        let last =
+            self.released.next_released_round(first + 1).map_or(next, |released| released.min(next)) - 1;
         Some((first, last))
     }
 

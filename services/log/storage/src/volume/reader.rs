@@ -9,7 +9,7 @@ use bytes::Bytes;
 use meridian_types::{Seq, ShardId};
 
 use super::error::ReadError;
-use super::file_cache::{VolumeFiles, VolumeFile};
+use super::file_cache::{VolumeFile, VolumeFiles};
 use super::scan::ScannedFile;
 use super::span_cache::{MAX_SPAN_BYTES, SpanCache};
 use crate::aligned::{AlignedBuf, BLOCK, align_up};
@@ -61,7 +61,8 @@ impl VolumeReader {
         let end = align_up(file.synced_len());
         let mut bytes = AlignedBuf::with_capacity(0);
         bytes.set_len(end as usize);
-        for (chunk, offset) in bytes.bytes_mut().chunks_mut(SCAN_CHUNK_BYTES).zip((0u64..).step_by(SCAN_CHUNK_BYTES))
+        for (chunk, offset) in
+            bytes.bytes_mut().chunks_mut(SCAN_CHUNK_BYTES).zip((0u64..).step_by(SCAN_CHUNK_BYTES))
         {
             file.read_at_uncached(chunk, offset)?;
         }
@@ -106,7 +107,12 @@ impl VolumeReader {
     ///
     /// # Errors
     /// Same as [`VolumeReader::read`], and [`ReadError::WrongFrame`].
-    pub fn read_expecting(&self, location: FrameLocation, shard: ShardId, seq: Seq) -> Result<Frame, ReadError> {
+    pub fn read_expecting(
+        &self,
+        location: FrameLocation,
+        shard: ShardId,
+        seq: Seq,
+    ) -> Result<Frame, ReadError> {
         let frame = self.read(location)?;
         check_identity(frame.header, location, shard, seq).map(|()| frame)
     }
@@ -149,7 +155,12 @@ impl VolumeReader {
     ///
     /// # Errors
     /// Same as [`VolumeReader::read_expecting`].
-    pub fn read_header_expecting(&self, location: FrameLocation, shard: ShardId, seq: Seq) -> Result<FrameHeader, ReadError> {
+    pub fn read_header_expecting(
+        &self,
+        location: FrameLocation,
+        shard: ShardId,
+        seq: Seq,
+    ) -> Result<FrameHeader, ReadError> {
         let head = FrameLocation { len: FRAME_HEADER_BYTES as u32, ..location };
         let bytes = self.read_bytes(head, |file, buf, offset| file.read_at(buf, offset))?;
         let header = FrameHeader::decode(&bytes).map_err(|source| ReadError::Damaged { location, source })?;
@@ -172,7 +183,11 @@ impl VolumeReader {
     ) -> Result<Vec<u8>, ReadError> {
         let Some(file) = self.files.get(location.file) else {
             let was_removed = self.files.was_removed(location.file);
-            return Err(if was_removed { ReadError::Released(location) } else { ReadError::OutOfBounds(location) });
+            return Err(if was_removed {
+                ReadError::Released(location)
+            } else {
+                ReadError::OutOfBounds(location)
+            });
         };
         let len = location.len as usize;
         let end = location.offset.checked_add(len as u64).ok_or(ReadError::OutOfBounds(location))?;
@@ -186,7 +201,12 @@ impl VolumeReader {
     }
 }
 
-pub(super) fn check_identity(header: FrameHeader, location: FrameLocation, shard: ShardId, seq: Seq) -> Result<(), ReadError> {
+pub(super) fn check_identity(
+    header: FrameHeader,
+    location: FrameLocation,
+    shard: ShardId,
+    seq: Seq,
+) -> Result<(), ReadError> {
     let (found_shard, found_seq) = (header.shard_id(), header.seq);
     if (found_shard, found_seq) == (shard, seq) {
         Ok(())

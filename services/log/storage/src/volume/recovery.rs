@@ -12,19 +12,19 @@ use std::sync::Arc;
 use meridian_types::{Seq, ShardId, counted};
 
 use super::error::VolumeError;
-use super::file_header::{FileHeader, FileHeaderError, file_name};
 use super::file_cache::VolumeFiles;
+use super::file_header::{FileHeader, FileHeaderError, file_name};
+use super::integrity::RoundIntegrity;
 use super::released::ReleasedFiles;
 use super::replay::{RecoveredShard, Replay};
 use super::replay_point::{EMPTY_LOG, ReplayPoint};
-use super::integrity::RoundIntegrity;
 use crate::aligned::{AlignedBuf, BLOCK, align_up};
 use crate::disk::{Disk, DiskFile};
 use crate::frame::{FRAME_HEADER_BYTES, FrameError, FrameHeader};
 use crate::identity::Secret;
 use crate::location::FrameLocation;
 use crate::record::{Promise, RECORD_BYTES, RECORD_KIND_MIN, Record, RecordError};
-use crate::round::{ROUND_HEADER_BYTES, RoundError, RoundHeader, CrcSeed};
+use crate::round::{CrcSeed, ROUND_HEADER_BYTES, RoundError, RoundHeader};
 
 /// The result of recovering a volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -69,10 +69,7 @@ pub enum DamageKind {
     /// A file's header block. The file's rounds were still read.
     FileHeader,
     /// A range of rounds that is completely unreadable, possibly because their file is missing.
-    Rounds {
-        first: u64,
-        last: u64,
-    },
+    Rounds { first: u64, last: u64 },
     /// A round with an intact header and damaged entries.
     Round {
         number: u64,
@@ -239,7 +236,11 @@ impl<'a> Recovery<'a> {
     }
 
     /// Replays one file, and returns the write position to use if it is the last.
-    fn recover_file(&mut self, number: u64, buf: &mut AlignedBuf) -> Result<Option<WritePosition>, VolumeError> {
+    fn recover_file(
+        &mut self,
+        number: u64,
+        buf: &mut AlignedBuf,
+    ) -> Result<Option<WritePosition>, VolumeError> {
         let name = file_name(number);
         let io_error = |action| {
             let name = name.clone();
@@ -297,7 +298,13 @@ impl<'a> Recovery<'a> {
         Ok(())
     }
 
-    fn replay_rounds(&mut self, file: u64, generation: u64, mut offset: usize, bytes: &[u8]) -> Result<(), VolumeError> {
+    fn replay_rounds(
+        &mut self,
+        file: u64,
+        generation: u64,
+        mut offset: usize,
+        bytes: &[u8],
+    ) -> Result<(), VolumeError> {
         let seed = CrcSeed::new(self.secret, generation);
         while offset < bytes.len() {
             let header = match RoundHeader::decode(&bytes[offset..], self.secret, generation, offset as u64) {
@@ -362,13 +369,18 @@ impl<'a> Recovery<'a> {
                 let integrity = RoundIntegrity::classify_damaged(&header, seed, &body);
                 // The round header is intact and of a supported version, so an entry that claims a newer version is
                 // damage.
-                let (frames, mut hidden) =
-                    self.replay_entries(pending.file, body_offset, &body, integrity).unwrap_or((Vec::new(), true));
+                let (frames, mut hidden) = self
+                    .replay_entries(pending.file, body_offset, &body, integrity)
+                    .unwrap_or((Vec::new(), true));
                 hidden |= integrity == RoundIntegrity::Unknown;
                 if hidden {
                     self.mark_hidden();
                 }
-                self.record_damage(from.0, from.1, DamageKind::Round { number: header.number, frames, hidden });
+                self.record_damage(
+                    from.0,
+                    from.1,
+                    DamageKind::Round { number: header.number, frames, hidden },
+                );
                 self.expected_round = header.number + 1;
                 from.1 += header.padded_len();
             }
@@ -383,8 +395,15 @@ impl<'a> Recovery<'a> {
                 self.expected_round = last + 1;
                 continue;
             }
-            let end = self.released.next_released_round(self.expected_round).map_or(before, |next| next.min(before));
-            self.record_damage(file, offset, DamageKind::Rounds { first: self.expected_round, last: end - 1 });
+            let end = self
+                .released
+                .next_released_round(self.expected_round)
+                .map_or(before, |next| next.min(before));
+            self.record_damage(
+                file,
+                offset,
+                DamageKind::Rounds { first: self.expected_round, last: end - 1 },
+            );
             self.mark_hidden();
             self.expected_round = end;
         }
@@ -432,8 +451,8 @@ impl<'a> Recovery<'a> {
                 }
                 let len = header.frame_len();
                 // The round's CRC covers the payloads, so they need no second pass if it matched.
-                let is_intact =
-                    integrity == RoundIntegrity::Intact || crc32c::crc32c(&rest[FRAME_HEADER_BYTES..len]) == header.payload_crc;
+                let is_intact = integrity == RoundIntegrity::Intact
+                    || crc32c::crc32c(&rest[FRAME_HEADER_BYTES..len]) == header.payload_crc;
                 if !is_intact {
                     damaged.push((header.shard_id(), header.seq));
                 }

@@ -48,7 +48,10 @@ impl ReleasedFiles {
 
     /// Returns the last round of the released range that contains `round`.
     pub(super) fn range_end_for_round(&self, round: u64) -> Option<u64> {
-        self.0.iter().find(|range| (range.rounds.0..=range.rounds.1).contains(&round)).map(|range| range.rounds.1)
+        self.0
+            .iter()
+            .find(|range| (range.rounds.0..=range.rounds.1).contains(&round))
+            .map(|range| range.rounds.1)
     }
 
     /// Returns the first round of the next range that starts at or after `round`.
@@ -68,8 +71,10 @@ impl ReleasedFiles {
 
     /// Adds a file with its rounds. Returns `false` if the list is full.
     pub(super) fn add(&mut self, file: u64, rounds: (u64, u64)) -> bool {
-        let before = self.0.iter().position(|range| range.files.1 + 1 == file && range.rounds.1 + 1 == rounds.0);
-        let after = self.0.iter().position(|range| file + 1 == range.files.0 && rounds.1 + 1 == range.rounds.0);
+        let before =
+            self.0.iter().position(|range| range.files.1 + 1 == file && range.rounds.1 + 1 == rounds.0);
+        let after =
+            self.0.iter().position(|range| file + 1 == range.files.0 && rounds.1 + 1 == range.rounds.0);
         match (before, after) {
             (Some(before), Some(after)) => {
                 let last = self.0.remove(after);
@@ -87,7 +92,8 @@ impl ReleasedFiles {
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
-        let numbers = self.0.iter().flat_map(|range| [range.files.0, range.files.1, range.rounds.0, range.rounds.1]);
+        let numbers =
+            self.0.iter().flat_map(|range| [range.files.0, range.files.1, range.rounds.0, range.rounds.1]);
         numbers.flat_map(u64::to_le_bytes).collect()
     }
 
@@ -112,14 +118,21 @@ mod tests {
         for (file, rounds) in [(3, (20, 29)), (5, (40, 49)), (1, (1, 9)), (4, (30, 39))] {
             assert!(released.add(file, rounds));
         }
-        let ranges = [ReleasedRange { files: (1, 1), rounds: (1, 9) }, ReleasedRange { files: (3, 5), rounds: (20, 49) }];
+        let ranges = [
+            ReleasedRange { files: (1, 1), rounds: (1, 9) },
+            ReleasedRange { files: (3, 5), rounds: (20, 49) },
+        ];
         assert_eq!(released.0, ranges);
         assert_eq!(ReleasedFiles::decode(&released.encode(), 2), Some(released.clone()));
         assert_eq!([1, 2, 4, 6].map(|file| released.has_file(file)), [true, false, true, false]);
         assert_eq!(released.unreleased(1, 8), [2..=2, 6..=7]);
         assert!(released.unreleased(3, 6).is_empty() && released.unreleased(2, 2).is_empty());
         assert_eq!(
-            (released.range_end_for_round(25), released.range_end_for_round(10), released.next_released_round(10)),
+            (
+                released.range_end_for_round(25),
+                released.range_end_for_round(10),
+                released.next_released_round(10)
+            ),
             (Some(49), None, Some(20))
         );
         let add_isolated = |file: u64| released.add(2 * file + 10, (100 * file, 100 * file));

@@ -124,7 +124,13 @@ impl<'a> Replay<'a> {
     }
 
     /// Adds the next frame. If `is_intact` is false, its payload is lost.
-    pub fn add_frame(&mut self, header: FrameHeader, location: FrameLocation, is_intact: bool, read_header: ReadHeader<'_>) {
+    pub fn add_frame(
+        &mut self,
+        header: FrameHeader,
+        location: FrameLocation,
+        is_intact: bool,
+        read_header: ReadHeader<'_>,
+    ) {
         let hidden_count = self.hidden_count;
         self.shard(header.shard_id()).add_frame(header, location, is_intact, hidden_count, read_header);
     }
@@ -211,7 +217,14 @@ impl<'a> Replay<'a> {
 }
 
 impl ShardReplay {
-    fn add_frame(&mut self, header: FrameHeader, location: FrameLocation, is_intact: bool, hidden_count: u64, read_header: ReadHeader<'_>) {
+    fn add_frame(
+        &mut self,
+        header: FrameHeader,
+        location: FrameLocation,
+        is_intact: bool,
+        hidden_count: u64,
+        read_header: ReadHeader<'_>,
+    ) {
         let seq = header.seq;
         let hidden_since_last_frame = self.hidden_at_last_frame < hidden_count;
         if self.last.is_some_and(|last| seq <= last.last_seq()) {
@@ -229,7 +242,8 @@ impl ShardReplay {
                 // Frames of one epoch come from one leader, which never truncates its own log, so equal epochs rule
                 // out a truncation in the gap. Applied frames are never truncated, and the chain from the applied mark
                 // validates the rest.
-                if hidden_since_last_frame && last.log_epoch != header.log_epoch && seq.prev() > self.applied {
+                if hidden_since_last_frame && last.log_epoch != header.log_epoch && seq.prev() > self.applied
+                {
                     self.mark_unsure();
                 }
             }
@@ -330,8 +344,12 @@ impl ShardReplay {
             (self.last, self.end, last_location) = (Some(*header), header.last_seq(), Some(*location));
         }
         let unapplied_moved = self.moved.split_off(&self.applied.next());
-        let mut frames: BTreeMap<Seq, FrameLocation> =
-            self.frames.iter().filter(|frame| frame.is_intact && frame.seq > self.applied).map(|frame| (frame.seq, frame.location)).collect();
+        let mut frames: BTreeMap<Seq, FrameLocation> = self
+            .frames
+            .iter()
+            .filter(|frame| frame.is_intact && frame.seq > self.applied)
+            .map(|frame| (frame.seq, frame.location))
+            .collect();
         for (seq, (header, location)) in unapplied_moved {
             if header.last_seq() > seq {
                 frames.retain(|existing, _| !(seq..=header.last_seq()).contains(existing));

@@ -90,7 +90,8 @@ impl Reserve {
         self.restore()?;
         let piece_count = self.piece_count.load(Ordering::Acquire);
         let is_complete = piece_count == self.target_pieces() || self.is_unsupported.load(Ordering::Relaxed);
-        Ok(is_complete && self.disk.available()? >= bytes.saturating_add(self.bytes - piece_count * self.piece_bytes))
+        Ok(is_complete
+            && self.disk.available()? >= bytes.saturating_add(self.bytes - piece_count * self.piece_bytes))
     }
 
     /// Returns how many bytes must be freed before the volume can take `bytes` with a complete reserve.
@@ -117,7 +118,10 @@ impl Reserve {
     /// bytes would not remain.
     pub fn lend<T>(&self, bytes: u64, spare: u64, write: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         let _guard = self.resize_lock.lock();
-        let obtainable = self.disk.available()?.saturating_add(self.piece_count.load(Ordering::Relaxed) * self.piece_bytes);
+        let obtainable = self
+            .disk
+            .available()?
+            .saturating_add(self.piece_count.load(Ordering::Relaxed) * self.piece_bytes);
         if obtainable < bytes.saturating_add(spare) {
             return Err(io::ErrorKind::StorageFull.into());
         }
@@ -185,7 +189,8 @@ impl Reserve {
     }
 
     fn poll_interval(&self) -> Duration {
-        let has_ample_space = self.disk.available().is_ok_and(|available| available / AMPLE_SPACE_FACTOR >= self.bytes);
+        let has_ample_space =
+            self.disk.available().is_ok_and(|available| available / AMPLE_SPACE_FACTOR >= self.bytes);
         if has_ample_space { SLOW_POLL_INTERVAL } else { FAST_POLL_INTERVAL }
     }
 
@@ -284,7 +289,10 @@ mod tests {
         assert_eq!(disk.used_bytes(), (RESERVE_PARTS - FREE_PARTS) * PIECE_BYTES);
         assert!(reserve.leaves_room_for(RESERVE_BYTES).unwrap());
         assert!(!reserve.leaves_room_for(RESERVE_BYTES + 1).unwrap());
-        assert_eq!([0, RESERVE_BYTES, RESERVE_BYTES + 1].map(|bytes| reserve.shortfall(bytes).unwrap()), [0, 0, 1]);
+        assert_eq!(
+            [0, RESERVE_BYTES, RESERVE_BYTES + 1].map(|bytes| reserve.shortfall(bytes).unwrap()),
+            [0, 0, 1]
+        );
         // Another process fills the disk.
         let other = disk.create("other").unwrap();
         let available = disk.available().unwrap();
@@ -305,7 +313,11 @@ mod tests {
         reserve.with_free_space(|| {});
         disk.remove("other").unwrap();
         assert!(reserve.leaves_room_for(0).unwrap(), "made again");
-        assert_eq!(open(&disk).piece_count.load(Ordering::Relaxed), RESERVE_PARTS - FREE_PARTS, "and found by the next process");
+        assert_eq!(
+            open(&disk).piece_count.load(Ordering::Relaxed),
+            RESERVE_PARTS - FREE_PARTS,
+            "and found by the next process"
+        );
     }
 
     #[test]
@@ -334,7 +346,11 @@ mod tests {
         disk.set_capacity(disk.used_bytes() + STARTUP_BYTES - 2 * PIECE_BYTES);
         free_space_for_startup(&disk).unwrap();
         assert_eq!(disk.available().unwrap(), STARTUP_BYTES);
-        assert_eq!(open(&disk).piece_count.load(Ordering::Relaxed), RESERVE_PARTS - FREE_PARTS, "then it is made again");
+        assert_eq!(
+            open(&disk).piece_count.load(Ordering::Relaxed),
+            RESERVE_PARTS - FREE_PARTS,
+            "then it is made again"
+        );
     }
 
     /// Free-space figures do not reflect quotas.
@@ -344,7 +360,11 @@ mod tests {
         let reserve = open(&disk);
         disk.set_quota(disk.used_bytes());
         reserve.with_free_space(|| {});
-        assert_eq!(reserve.piece_count.load(Ordering::Relaxed), RESERVE_PARTS - FREE_PARTS, "nobody knows yet");
+        assert_eq!(
+            reserve.piece_count.load(Ordering::Relaxed),
+            RESERVE_PARTS - FREE_PARTS,
+            "nobody knows yet"
+        );
         assert!(is_full(&reserve.allocate("volume", RESERVE_BYTES).unwrap_err()));
         reserve.mark_quota();
         reserve.with_free_space(|| {});

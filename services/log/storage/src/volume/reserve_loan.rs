@@ -32,7 +32,11 @@ impl ReserveLoan {
     /// Infers the state of the last file when a volume is opened. A borrowed file has no new frames, and the reserve is
     /// short.
     pub fn detect(has_new_frames: bool, reserve: &Reserve) -> io::Result<Self> {
-        Ok(if has_new_frames || reserve.leaves_room_for(0)? { Self::NotBorrowed } else { Self::EarlierProcess })
+        Ok(if has_new_frames || reserve.leaves_room_for(0)? {
+            Self::NotBorrowed
+        } else {
+            Self::EarlierProcess
+        })
     }
 }
 
@@ -78,12 +82,18 @@ impl Volume {
         Ok(locations)
     }
 
-    fn commit_priority(&mut self, locations: &mut Vec<Option<FrameLocation>>, may_borrow: bool) -> Result<(), WriteError> {
+    fn commit_priority(
+        &mut self,
+        locations: &mut Vec<Option<FrameLocation>>,
+        may_borrow: bool,
+    ) -> Result<(), WriteError> {
         // One file is borrowed for compaction and another to roll to. The records written before that roll must fit in
         // the first.
         let records = self.promises.len() + self.doubts.len() + 2 * self.tails.len();
-        let release_bytes = padded_round_len((records * RECORD_BYTES) as u64) + self.config.file_bytes / STARTUP_SPACE_DIVISOR;
-        let is_used_up = self.is_borrowed()? && !self.has_room_in_file(self.round.padded_len() + release_bytes);
+        let release_bytes = padded_round_len((records * RECORD_BYTES) as u64)
+            + self.config.file_bytes / STARTUP_SPACE_DIVISOR;
+        let is_used_up =
+            self.is_borrowed()? && !self.has_room_in_file(self.round.padded_len() + release_bytes);
         let committed = if is_used_up { Err(WriteError::NoSpace) } else { self.commit(locations) };
         match committed {
             Err(WriteError::NoSpace) if may_borrow && self.loan != ReserveLoan::ThisProcess => {
@@ -104,7 +114,9 @@ impl Volume {
 
     /// Returns whether the current file is still borrowed. The loan ends once the disk has space again.
     fn is_borrowed(&mut self) -> Result<bool, WriteError> {
-        if self.loan != ReserveLoan::NotBorrowed && self.pool.reserve().leaves_room_for(0).map_err(WriteError::Fatal)? {
+        if self.loan != ReserveLoan::NotBorrowed
+            && self.pool.reserve().leaves_room_for(0).map_err(WriteError::Fatal)?
+        {
             self.loan = ReserveLoan::NotBorrowed;
         }
         Ok(self.loan != ReserveLoan::NotBorrowed)

@@ -10,7 +10,7 @@ use crate::frame::{FRAME_HEADER_BYTES, FrameHeader};
 use crate::identity::Secret;
 use crate::location::FrameLocation;
 use crate::record::{RECORD_BYTES, RECORD_KIND_MIN, Record};
-use crate::round::{ROUND_HEADER_BYTES, RoundHeader, CrcSeed};
+use crate::round::{CrcSeed, ROUND_HEADER_BYTES, RoundHeader};
 
 /// The parsed contents of a volume file.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,8 +49,9 @@ impl ScannedFile {
     /// Parses the contents of file `number`.
     pub fn parse(bytes: &[u8], secret: &Secret, number: u64) -> Self {
         let header = FileHeader::find(bytes, secret, number);
-        let (generation, mut offset) =
-            header.as_ref().map_or((number, BLOCK), |header| (header.generation, header.data_offset() as usize));
+        let (generation, mut offset) = header
+            .as_ref()
+            .map_or((number, BLOCK), |header| (header.generation, header.data_offset() as usize));
         let mut rounds = Vec::new();
         while offset < bytes.len() {
             // Rounds of another generation are leftovers from before the file was recycled.
@@ -112,7 +113,8 @@ fn parse_entries(body: &[u8], body_offset: u64, file: u64, round_is_intact: bool
                 break;
             };
             let len = header.frame_len();
-            let is_intact = round_is_intact || crc32c::crc32c(&rest[FRAME_HEADER_BYTES..len]) == header.payload_crc;
+            let is_intact =
+                round_is_intact || crc32c::crc32c(&rest[FRAME_HEADER_BYTES..len]) == header.payload_crc;
             let location = FrameLocation { file, offset: body_offset + offset as u64, len: len as u32 };
             entries.push(ScannedEntry::Frame { header, location, is_moved, is_intact });
             (is_moved, offset) = (false, offset + len);

@@ -84,8 +84,9 @@ impl SpanCache {
     /// of the next file.
     pub fn read_ahead(&self, open: impl Fn(u64) -> Option<Arc<VolumeFile>>) {
         let Some((file, number)) = self.prefetch_target.lock().take() else { return };
-        let contains_span =
-            |open: &Arc<VolumeFile>| number.saturating_add(1).saturating_mul(self.span_bytes) <= open.synced_len();
+        let contains_span = |open: &Arc<VolumeFile>| {
+            number.saturating_add(1).saturating_mul(self.span_bytes) <= open.synced_len()
+        };
         let (file, number, open) = match open(file).filter(contains_span) {
             Some(open) => (file, number, Some(open)),
             None => (file + 1, 0, open(file + 1)),

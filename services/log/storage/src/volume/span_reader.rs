@@ -63,7 +63,9 @@ impl SpanReader {
     }
 
     fn span(&mut self, file: u64, number: u64) -> Option<Bytes> {
-        if let Some((_, _, bytes)) = self.spans.iter().find(|(span_file, span_number, _)| (*span_file, *span_number) == (file, number)) {
+        if let Some((_, _, bytes)) =
+            self.spans.iter().find(|(span_file, span_number, _)| (*span_file, *span_number) == (file, number))
+        {
             return bytes.clone();
         }
         let volume_file = self.reader.file(file);

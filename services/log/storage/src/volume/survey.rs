@@ -65,6 +65,7 @@ pub fn survey(
 
 /// Returns the released files listed in the newest readable header.
 pub(crate) fn read_released_files(disk: &dyn Disk, secret: &Secret, numbers: &[u64]) -> ReleasedFiles {
-    let read_header = |number: &u64| FileHeader::read(&*disk.open(&file_name(*number)).ok()?, secret, *number);
+    let read_header =
+        |number: &u64| FileHeader::read(&*disk.open(&file_name(*number)).ok()?, secret, *number);
     numbers.iter().rev().find_map(read_header).map(|header| header.released).unwrap_or_default()
 }

@@ -26,7 +26,9 @@ struct AverageCost(Option<f64>);
 impl AverageCost {
     fn add(&mut self, bytes: u64, elapsed: Duration) {
         let sample = elapsed.as_secs_f64() / (bytes as f64).max(1.0);
-        self.0 = Some(self.0.map_or(sample, |average| average + (sample.min(average * OUTLIER_FACTOR) - average) * SAMPLE_WEIGHT));
+        self.0 = Some(self.0.map_or(sample, |average| {
+            average + (sample.min(average * OUTLIER_FACTOR) - average) * SAMPLE_WEIGHT
+        }));
     }
 }
 

@@ -23,7 +23,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::location::FrameLocation;
 use crate::record::Entry;
-use crate::volume::{PendingReplayPoints, FilePool, Volume, VolumeReader, WriteError};
+use crate::volume::{FilePool, PendingReplayPoints, Volume, VolumeReader, WriteError};
 use inline::InlineWriter;
 use round_writer::RoundWriter;
 
@@ -43,7 +43,11 @@ pub struct WriterConfig {
 
 impl Default for WriterConfig {
     fn default() -> Self {
-        Self { idle_delay: Duration::from_millis(20), full_retry_interval: Duration::from_millis(100), zeroing_duty_percent: 50 }
+        Self {
+            idle_delay: Duration::from_millis(20),
+            full_retry_interval: Duration::from_millis(100),
+            zeroing_duty_percent: 50,
+        }
     }
 }
 
@@ -401,7 +405,8 @@ fn run_writer(shared: &Shared, config: WriterConfig) -> io::Result<()> {
         }
         let last_round_is_empty = rounds.last_round_is_empty();
         let stop = queue.stopping;
-        if stop || !last_round_is_empty && queue.last_round.is_none_or(|at| at.elapsed() >= config.idle_delay) {
+        if stop || !last_round_is_empty && queue.last_round.is_none_or(|at| at.elapsed() >= config.idle_delay)
+        {
             // Do not hold the queue lock during disk I/O.
             drop(queue);
             rounds.write_idle()?;

@@ -155,7 +155,8 @@ impl RoundWriter {
         }
         let empty = self.volume.staged_bytes() == 0;
         self.round_locations.clear();
-        let committed = self.volume.reject_if_borrowed().and_then(|()| self.volume.commit(&mut self.round_locations));
+        let committed =
+            self.volume.reject_if_borrowed().and_then(|()| self.volume.commit(&mut self.round_locations));
         shared.blocked.store(matches!(committed, Err(WriteError::NoSpace)), Ordering::Release);
         committed?;
         if !empty {

@@ -8,14 +8,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use meridian_storage::index::{
-    FrameEffects, Index, MemoryKeyValue, MAX_RECENT_BATCHES, ProducerBatch, ProducerState, RecentBatch,
-    CompactionResult,
-};
 use meridian_storage::compaction::Compaction;
+use meridian_storage::index::{
+    CompactionResult, FrameEffects, Index, MAX_RECENT_BATCHES, MemoryKeyValue, ProducerBatch, ProducerState,
+    RecentBatch,
+};
 use meridian_storage::{
-    Chain, Disk, DiskIdentity, DroppedRun, Entry, Frame, FrameHeader, FrameKind, StateRow, FrameLocation, PowerLoss,
-    Recovered, ReplayPoint, PendingReplayPoints, SimDisk, Volume, VolumeConfig, WriteError,
+    Chain, Disk, DiskIdentity, DroppedRun, Entry, Frame, FrameHeader, FrameKind, FrameLocation,
+    PendingReplayPoints, PowerLoss, Recovered, ReplayPoint, SimDisk, StateRow, Volume, VolumeConfig,
+    WriteError,
 };
 use meridian_types::{
     Boot, ClusterUuid, DiskUuid, Hlc, Lane, LeaderEpoch, LogEpoch, NodeId, Offset, Origin, Partition,
@@ -74,9 +75,19 @@ fn retained_data_survives_compaction_and_power_cuts() {
         harness.append(&mut volume).expect("append");
         coverage = harness.coverage;
     }
-    let Coverage { compacted: result, released, reused, without_index, partial_recoveries: files_skipped, frames_read } = coverage;
+    let Coverage {
+        compacted: result,
+        released,
+        reused,
+        without_index,
+        partial_recoveries: files_skipped,
+        frames_read,
+    } = coverage;
     let counts = [result, released, reused as u64, without_index, files_skipped, frames_read];
-    assert!(std::env::var("MERIDIAN_SEED").is_ok() || counts.iter().all(|count| *count > SEEDS / 2), "{counts:?}");
+    assert!(
+        std::env::var("MERIDIAN_SEED").is_ok() || counts.iter().all(|count| *count > SEEDS / 2),
+        "{counts:?}"
+    );
 }
 
 /// Kills the process or cuts the power at each disk operation of compaction and release in turn.
@@ -146,7 +157,9 @@ fn truncated_frames_do_not_pin_file() {
     harness.trim(TRIMMED_STREAM, 0);
     harness.compact(&mut volume, 1).expect("compact");
     assert_eq!(harness.coverage.released, 0, "it may yet be committed");
-    volume.write_round(&[Entry::Truncation { shard: removed_shard(), from: Seq(1) }]).expect("write truncation");
+    volume
+        .write_round(&[Entry::Truncation { shard: removed_shard(), from: Seq(1) }])
+        .expect("write truncation");
     harness.compact(&mut volume, 1).expect("compact");
     assert_eq!(harness.coverage.released, 1);
     drop(volume);
@@ -171,7 +184,9 @@ fn truncated_frames_do_not_block_replay_points() {
             harness.open(saved_point.as_ref()).1.files_skipped
         };
         assert_eq!(files_skipped(&harness), 0, "it may yet be committed");
-        volume.write_round(&[Entry::Truncation { shard: removed_shard(), from: Seq(1) }]).expect("write truncation");
+        volume
+            .write_round(&[Entry::Truncation { shard: removed_shard(), from: Seq(1) }])
+            .expect("write truncation");
         volume.release(&[], &[]).expect("roll to a new file");
         replay_points.save_to(&harness.index, false).expect("an index");
         assert_eq!(files_skipped(&harness), files + 1);
@@ -190,7 +205,9 @@ fn truncation_survives_restart_at_replay_point() {
     let (frame_file, _) = volume.reader().end();
     volume.release(&[], &[]).expect("roll to a new file");
     let (truncation_file, _) = volume.reader().end();
-    volume.write_round(&[Entry::Truncation { shard: removed_shard(), from: Seq(1) }]).expect("write truncation");
+    volume
+        .write_round(&[Entry::Truncation { shard: removed_shard(), from: Seq(1) }])
+        .expect("write truncation");
     drop(volume);
 
     let (mut volume, _) = harness.open(None);
@@ -214,7 +231,10 @@ fn truncation_survives_restart_at_replay_point() {
     volume.recycle(truncation_file).expect("recycle file");
     drop(volume);
     let (_, recovered) = harness.open(None);
-    assert!(recovered.damage.is_empty() && recovered.shards[&removed_shard()].frames.is_empty(), "{recovered:?}");
+    assert!(
+        recovered.damage.is_empty() && recovered.shards[&removed_shard()].frames.is_empty(),
+        "{recovered:?}"
+    );
 }
 
 /// A checkpoint may cover a released frame and the next one, whose file still exists. That frame does not chain to the
@@ -238,7 +258,10 @@ fn checkpoint_may_cover_frame_still_on_disk() {
     let last_round = volume.next_round() - 1;
     let result = [Entry::Frame(second), Entry::Moved(checkpoint.frame())];
     let locations = volume.write_round(&result).expect("write round");
-    assert_eq!(volume.release(&[(truncation_file, last_round)], &[]).expect("release file"), [truncation_file]);
+    assert_eq!(
+        volume.release(&[(truncation_file, last_round)], &[]).expect("release file"),
+        [truncation_file]
+    );
     volume.recycle(truncation_file).expect("recycle file");
     drop(volume);
 
@@ -393,19 +416,22 @@ impl Harness {
         let reader = volume.reader();
         let (last, _) = reader.end();
         self.index.flush().expect("a flush");
-        let mut dead: Vec<_> = self.index.dead_bytes_by_file().into_iter().filter(|(file, _)| *file < last).collect();
+        let mut dead: Vec<_> =
+            self.index.dead_bytes_by_file().into_iter().filter(|(file, _)| *file < last).collect();
         dead.sort_by_key(|(_, dead)| std::cmp::Reverse(dead.bytes));
         let mut compacted_files = Vec::new();
         for (file, _) in dead.into_iter().take(if min_files > 0 { 100 } else { 2 }) {
             let Some(scanned) = reader.scan(file).ok().flatten() else { continue };
-            let compaction =
-                Compaction::plan(&scanned, &volume.log_ends(), &self.index, &reader).expect("plan compaction");
+            let compaction = Compaction::plan(&scanned, &volume.log_ends(), &self.index, &reader)
+                .expect("plan compaction");
             let Some(mut compaction) = compaction else { continue };
             let last_round = compaction.last_round();
             while let Some(step) = compaction.next_step(&reader, 8 << 10).expect("read compaction step") {
                 let locations = volume.write_round(&step.entries)?;
                 let shard = step.shard;
-                self.index.apply_compaction(shard, &step.into_result(&locations), Timestamp(1)).expect("an index");
+                self.index
+                    .apply_compaction(shard, &step.into_result(&locations), Timestamp(1))
+                    .expect("an index");
             }
             self.coverage.compacted += 1;
             compacted_files.push((file, last_round));
@@ -506,8 +532,11 @@ impl Harness {
                     expected_producers(&written),
                     "seed {seed}: {shard} {stream}"
                 );
-                let start =
-                    if stream == RETAINED_STREAM { Offset::ZERO } else { state.map_or(end, |state| state.start) };
+                let start = if stream == RETAINED_STREAM {
+                    Offset::ZERO
+                } else {
+                    state.map_or(end, |state| state.start)
+                };
                 assert!(
                     stream == TRIMMED_STREAM || state.is_none_or(|state| state.start == start),
                     "seed {seed}: {shard}"
@@ -534,10 +563,19 @@ impl Harness {
             for &(seq, location) in &recovered_shard.moved {
                 let indexed_location = self.index.location(shard, seq).expect("a place");
                 let frame = reader.read_expecting(location, shard, seq).expect("read rewritten frame");
-                let Some(indexed_location) = indexed_location.filter(|indexed_location| *indexed_location != location) else { continue };
+                let Some(indexed_location) =
+                    indexed_location.filter(|indexed_location| *indexed_location != location)
+                else {
+                    continue;
+                };
                 if frame.header.kind == FrameKind::Checkpoint {
-                    let dropped = vec![(DroppedRun::from_checkpoint(&frame).expect("a checkpoint"), location)];
-                    let result = CompactionResult { file: indexed_location.file, dropped, ..CompactionResult::default() };
+                    let dropped =
+                        vec![(DroppedRun::from_checkpoint(&frame).expect("a checkpoint"), location)];
+                    let result = CompactionResult {
+                        file: indexed_location.file,
+                        dropped,
+                        ..CompactionResult::default()
+                    };
                     self.index.apply_compaction(shard, &result, Timestamp(1)).expect("an index");
                 } else {
                     self.index.relocate(shard, &[(frame.header, location)]).expect("an index");
@@ -636,7 +674,14 @@ fn effects(frame: &Frame, location: FrameLocation) -> FrameEffects {
     let header = frame.header;
     let state_rows = (header.kind == FrameKind::CursorCommit).then(|| frame.payload.clone());
     let producer = Some(producer_of(&header));
-    FrameEffects { transaction: None, header, location, producer, max_timestamp: Timestamp(header.seq.0), state_rows }
+    FrameEffects {
+        transaction: None,
+        header,
+        location,
+        producer,
+        max_timestamp: Timestamp(header.seq.0),
+        state_rows,
+    }
 }
 
 /// Assigns a producer: one publishes throughout with occasional new epochs, and the others publish a few batches each.

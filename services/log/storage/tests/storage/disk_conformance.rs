@@ -164,8 +164,9 @@ fn distinguishes_moved_directory_from_missing_file() {
     let (original, moved) = (dir.path().join("home"), dir.path().join("elsewhere"));
     let disk = RealDisk::open(&original).unwrap();
     disk.create("one").unwrap();
-    let open_status =
-        |name| disk.open(name).map(drop).map_err(|error| (error.kind(), DirectoryMovedError::is_cause_of(&error)));
+    let open_status = |name| {
+        disk.open(name).map(drop).map_err(|error| (error.kind(), DirectoryMovedError::is_cause_of(&error)))
+    };
     assert_eq!(open_status("two"), Err((ErrorKind::NotFound, false)));
     std::fs::rename(&original, &moved).unwrap();
     assert_eq!(open_status("one"), Err((ErrorKind::NotFound, true)));

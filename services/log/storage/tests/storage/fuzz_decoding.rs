@@ -1,9 +1,9 @@
 //! Property tests: arbitrary bytes never cause a panic, and every bit flip is detected.
 
-use crate::common::{header_fields, formatted_disk, shard};
+use crate::common::{formatted_disk, header_fields, shard};
 use bytes::Bytes;
 use meridian_storage::record::Record;
-use meridian_storage::round::{RoundBuilder, RoundHeader, CrcSeed};
+use meridian_storage::round::{CrcSeed, RoundBuilder, RoundHeader};
 use meridian_storage::volume::{FileHeader, file_name};
 use meridian_storage::{Chain, Disk, DiskIdentity, Entry, Frame, FrameHeader, Promise, Volume, VolumeConfig};
 use meridian_types::{Boot, LeaderEpoch, LogEpoch, Seq};
@@ -13,7 +13,11 @@ use proptest::prelude::*;
 fn frames() -> impl Strategy<Value = Frame> {
     (any::<u16>(), any::<u64>(), any::<u32>(), any::<[u8; 16]>(), vec(any::<u8>(), 0..600)).prop_map(
         |(no, seq, epoch, prev, payload)| {
-            Frame::build(header_fields(shard(no), Seq(seq), LogEpoch(epoch)), Chain(prev), Bytes::from(payload))
+            Frame::build(
+                header_fields(shard(no), Seq(seq), LogEpoch(epoch)),
+                Chain(prev),
+                Bytes::from(payload),
+            )
         },
     )
 }

@@ -5,11 +5,11 @@
 use std::fmt::Write as _;
 use std::path::PathBuf;
 
-use crate::common::{SECRET, header_fields, formatted_disk, shard};
+use crate::common::{SECRET, formatted_disk, header_fields, shard};
 use bytes::Bytes;
 use meridian_storage::index::RecentBatch;
 use meridian_storage::record::Record;
-use meridian_storage::round::{RoundBuilder, RoundHeader, CrcSeed};
+use meridian_storage::round::{CrcSeed, RoundBuilder, RoundHeader};
 use meridian_storage::volume::{FileHeader, ReleasedFiles};
 use meridian_storage::{
     Chain, DiskIdentity, DroppedRun, Entry, Frame, FrameHeader, FrameKind, Promise, Volume, VolumeConfig,
@@ -137,8 +137,11 @@ fn moved_frame_encoding_is_stable() {
     let secret = DiskIdentity::read(&*formatted_disk(1)).unwrap().secret;
     let mut round = RoundBuilder::new(4096);
     round.push(&Entry::Doubt { shard: shard(1), from: Some(Seq(9)) });
-    let moved =
-        Frame::build(header_fields(shard(1), Seq(3), LogEpoch(2)), Chain([7; 16]), Bytes::from_static(b"again"));
+    let moved = Frame::build(
+        header_fields(shard(1), Seq(3), LogEpoch(2)),
+        Chain([7; 16]),
+        Bytes::from_static(b"again"),
+    );
     assert_eq!(round.push(&Entry::Moved(moved)), 64 + 32 + 32, "the place is the frame's");
     let bytes = round.seal(&secret, 5, 7, 8192);
     assert_golden("round_moved", bytes);
@@ -164,7 +167,8 @@ fn file_header_encoding_is_stable() {
 #[test]
 fn released_files_encoding_is_stable() {
     let disk = formatted_disk(1);
-    let config = VolumeConfig { file_bytes: 8 * 4096, max_round_bytes: 4096, spare_files: 0, reserve_bytes: 0 };
+    let config =
+        VolumeConfig { file_bytes: 8 * 4096, max_round_bytes: 4096, spare_files: 0, reserve_bytes: 0 };
     let (mut volume, _) = Volume::open(disk.clone(), config, &|_| Seq::ZERO).unwrap();
     assert!(volume.release(&[], &[]).unwrap().is_empty());
     assert_eq!(volume.release(&[(1, 1)], &[]).unwrap(), [1]);
@@ -176,10 +180,12 @@ fn released_files_encoding_is_stable() {
 #[test]
 fn volume_layout_is_stable() {
     let disk = formatted_disk(1);
-    let config = VolumeConfig { file_bytes: 8 * 4096, max_round_bytes: 4096, spare_files: 0, reserve_bytes: 0 };
+    let config =
+        VolumeConfig { file_bytes: 8 * 4096, max_round_bytes: 4096, spare_files: 0, reserve_bytes: 0 };
     assert_eq!(DiskIdentity::next_boot(&*disk).unwrap(), Boot(1));
     let (mut volume, _) = Volume::open(disk.clone(), config, &|_| Seq::ZERO).unwrap();
-    let frame = Frame::build(header_fields(shard(0), Seq(1), LogEpoch(1)), Chain::GENESIS, Bytes::from_static(b"x"));
+    let frame =
+        Frame::build(header_fields(shard(0), Seq(1), LogEpoch(1)), Chain::GENESIS, Bytes::from_static(b"x"));
     volume.write_round(&[Entry::Frame(frame)]).unwrap();
     volume.write_idle_round().unwrap();
     let names = meridian_storage::Disk::list(&*disk).unwrap();

@@ -250,7 +250,10 @@ fn rejects_newer_format_without_writing() {
     let kv = Arc::new(MemoryKeyValue::new());
     put(&*kv, Family::Default, keys::FORMAT_KEY, &(keys::LATEST_FORMAT + 1).to_le_bytes());
     let error = Index::open(kv.clone()).err();
-    assert_eq!(error, Some(IndexError::NewerFormat { found: keys::LATEST_FORMAT + 1, supported: keys::LATEST_FORMAT }));
+    assert_eq!(
+        error,
+        Some(IndexError::NewerFormat { found: keys::LATEST_FORMAT + 1, supported: keys::LATEST_FORMAT })
+    );
     kv.crash();
     assert_eq!(kv.get(Family::Default, keys::FORMAT_KEY), Ok(None), "the refusal has flushed");
 }
@@ -281,8 +284,11 @@ fn keeps_format_3_until_first_transaction() {
 fn rewrite_as_format_1(index: &Index, kv: &MemoryKeyValue, from: Seq) {
     for shard in shards() {
         for (seq, location) in index.locations(shard, from, usize::MAX).expect("places") {
-            let [file, at, len] =
-                [&location.file.to_le_bytes()[..], &location.offset.to_le_bytes(), &location.len.to_le_bytes()];
+            let [file, at, len] = [
+                &location.file.to_le_bytes()[..],
+                &location.offset.to_le_bytes(),
+                &location.len.to_le_bytes(),
+            ];
             put(kv, Family::Places, &keys::location(shard, seq), &[&[1], file, at, len].concat());
         }
         for lane in lanes_in(shard) {
@@ -328,14 +334,20 @@ fn upgrades_format_1_index() {
         for shard in shards() {
             let frames = workload.frames(shard, Seq(1), 250).to_vec();
             let moved: Vec<_> = (frames.iter().step_by(3))
-                .map(|frame| (frame.header, FrameLocation { file: 1000 + frame.location.file, ..frame.location }))
+                .map(|frame| {
+                    (frame.header, FrameLocation { file: 1000 + frame.location.file, ..frame.location })
+                })
                 .collect();
             index.relocate(shard, &moved).expect("relocate applied frames");
             let locations = index.locations(shard, Seq(1), usize::MAX).expect("places");
             assert_eq!(locations.len(), frames.len());
             for (number, ((seq, location), frame)) in locations.into_iter().zip(&frames).enumerate() {
                 let file = if number % 3 == 0 { 1000 + frame.location.file } else { frame.location.file };
-                assert_eq!((seq, location), (frame.header.seq, FrameLocation { file, ..frame.location }), "seed {seed}");
+                assert_eq!(
+                    (seq, location),
+                    (frame.header.seq, FrameLocation { file, ..frame.location }),
+                    "seed {seed}"
+                );
                 assert_eq!(index.location(shard, seq), Ok(Some(location)));
                 if frame.header.events > 0 {
                     let located = index.locate(frame.header.lane(), frame.header.base_offset);
@@ -345,7 +357,8 @@ fn upgrades_format_1_index() {
             // The second of two relocations names the wrong frame, so neither takes effect.
             let events = frames.iter().find(|frame| frame.header.events > 0).expect("a frame of events");
             let seq = events.header.seq.next();
-            let other = (FrameHeader { seq, ..events.header }, FrameLocation { file: 5000, ..events.location });
+            let other =
+                (FrameHeader { seq, ..events.header }, FrameLocation { file: 5000, ..events.location });
             let before = index.locations(shard, Seq(1), usize::MAX);
             let error = index.relocate(shard, &[(frames[1].header, other.1), other]);
             assert_eq!(error, Err(IndexError::NotApplied { shard, seq }), "seed {seed}");
@@ -365,7 +378,8 @@ fn rejects_rows_without_format() {
 fn error_identifies_damaged_row() {
     let (kv, index) = open();
     let shard = shards()[0];
-    let row = |error| IndexError::InvalidRow { family: Family::Marks, key: keys::shard(shard).to_vec(), error };
+    let row =
+        |error| IndexError::InvalidRow { family: Family::Marks, key: keys::shard(shard).to_vec(), error };
     put(&*kv, Family::Marks, &keys::shard(shard), &[1, 2, 3]);
     assert_eq!(index.applied(shard), Err(row(RowError::Short)));
     assert_eq!(index.shards(), Err(row(RowError::Short)));

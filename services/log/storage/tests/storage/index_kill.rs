@@ -64,8 +64,10 @@ fn run_child(dir: &Path, seed: u64, round: u64) -> ! {
         if rng.random_bool(0.03) {
             index.flush().expect("a flush");
             for (shard_index, &shard) in shards.iter().enumerate() {
-                let line =
-                    format!("flushed {shard_index} {}\n", index.durable_mark(shard).map_or(0, |mark| mark.seq.0));
+                let line = format!(
+                    "flushed {shard_index} {}\n",
+                    index.durable_mark(shard).map_or(0, |mark| mark.seq.0)
+                );
                 out.write_all(line.as_bytes()).expect("write to parent");
             }
         }
@@ -101,7 +103,10 @@ fn flushed_rows_survive_kills() {
             assert!(actual >= durable, "{context}: {actual} is applied, {durable} was flushed");
             // One run may have been applied but not yet reported.
             let reported = mark_in(&applied).max(durable);
-            assert!(actual.0 <= reported.0 + 30, "{context}: {actual} is applied, {reported} was the last told of");
+            assert!(
+                actual.0 <= reported.0 + 30,
+                "{context}: {actual} is applied, {reported} was the last told of"
+            );
             lost += u64::from(actual < reported);
             beyond_flush += u64::from(actual > durable);
             marks_at_open.insert(shard_index, actual);

@@ -13,8 +13,8 @@ use bytes::Bytes;
 use meridian_storage::index::{CursorKind, FrameEffects, Index, MemoryKeyValue};
 use meridian_storage::volume::file_name;
 use meridian_storage::{
-    Chain, Disk, DiskIdentity, Entry, Frame, FrameHeader, FrameKind, FrameLocation, PowerLoss, Promise, ReadError,
-    ReplayPoint, PendingReplayPoints, SimDisk, Volume, VolumeConfig, WriteError,
+    Chain, Disk, DiskIdentity, Entry, Frame, FrameHeader, FrameKind, FrameLocation, PendingReplayPoints,
+    PowerLoss, Promise, ReadError, ReplayPoint, SimDisk, Volume, VolumeConfig, WriteError,
 };
 use meridian_types::{
     Boot, ClusterUuid, DiskUuid, Hlc, LeaderEpoch, LogEpoch, NodeId, Offset, Origin, Partition, RegionId,
@@ -70,9 +70,17 @@ fn index_never_points_past_volume() {
         coverage = harness.coverage;
     }
     assert!(
-        coverage.index_behind > SEEDS && coverage.replayed > SEEDS && coverage.frames_read > SEEDS && coverage.truncated > SEEDS / 10
+        coverage.index_behind > SEEDS
+            && coverage.replayed > SEEDS
+            && coverage.frames_read > SEEDS
+            && coverage.truncated > SEEDS / 10
     );
-    assert!(coverage.partial_recoveries > SEEDS / 4 && coverage.full_recoveries > SEEDS, "{} and {}", coverage.partial_recoveries, coverage.full_recoveries);
+    assert!(
+        coverage.partial_recoveries > SEEDS / 4 && coverage.full_recoveries > SEEDS,
+        "{} and {}",
+        coverage.partial_recoveries,
+        coverage.full_recoveries
+    );
 }
 
 /// A read fails if the location holds another frame or none.
@@ -139,12 +147,19 @@ fn ignores_invalid_replay_point() {
         let (partial, full) = (open(replay_point.as_ref()), open(None));
         assert_eq!((&partial.shards, &partial.promises), (&full.shards, &full.promises), "{case}");
         assert_eq!(partial.files_skipped > 0, case == "nothing", "{case}");
-        let damaging_cases = ["a file is lost", "a header is damaged", "the file to begin at has another header"];
-        assert_eq!(!partial.damage.is_empty(), damaging_cases.contains(&case), "{case}: {:?}", partial.damage);
+        let damaging_cases =
+            ["a file is lost", "a header is damaged", "the file to begin at has another header"];
+        assert_eq!(
+            !partial.damage.is_empty(),
+            damaging_cases.contains(&case),
+            "{case}: {:?}",
+            partial.damage
+        );
 
         // The replay point is also ignored if the index is behind it.
         let nothing_applied = |_: ShardId| Seq::ZERO;
-        let all = Volume::open_at(Arc::new(harness.disk.clone()), CONFIG, replay_point.as_ref(), &nothing_applied);
+        let all =
+            Volume::open_at(Arc::new(harness.disk.clone()), CONFIG, replay_point.as_ref(), &nothing_applied);
         assert_eq!(all.expect(case).1.files_skipped, 0, "{case}");
     }
 }
@@ -246,7 +261,8 @@ impl Harness {
         if self.rng.random_bool(0.5) {
             self.index.flush().expect("a flush");
         }
-        let loss = [PowerLoss::KeepNone, PowerLoss::KeepAll, PowerLoss::KeepRandom][self.rng.random_range(0..3)];
+        let loss =
+            [PowerLoss::KeepNone, PowerLoss::KeepAll, PowerLoss::KeepRandom][self.rng.random_range(0..3)];
         self.disk.lose_power(loss);
         self.kv.crash();
         self.index = Index::open(self.kv.clone()).expect("reopen index after crash");
@@ -259,8 +275,8 @@ impl Harness {
         let replay_point = ReplayPoint::load(&self.index).expect("an index");
         let (_, full) = Volume::open(disk(), CONFIG, &applied).expect("open volume after power cut");
         // Recovery from a replay point must match a full recovery.
-        let (partial_volume, partial) =
-            Volume::open_at(disk(), CONFIG, replay_point.as_ref(), &applied).expect("open volume at replay point");
+        let (partial_volume, partial) = Volume::open_at(disk(), CONFIG, replay_point.as_ref(), &applied)
+            .expect("open volume at replay point");
         assert_eq!(partial.shards, full.shards, "seed {}, {replay_point:?}", self.seed);
         assert_eq!(partial.promises, full.promises, "seed {}, {replay_point:?}", self.seed);
         self.coverage.partial_recoveries += u64::from(partial.files_skipped > 0);

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::common::{VolumeModel, snapshot_dir, formatted_disk, frame, export_files, seeds, shard};
+use crate::common::{VolumeModel, export_files, formatted_disk, frame, seeds, shard, snapshot_dir};
 use meridian_storage::index::{Index, KeyValue as _, RocksConfig, RocksKeyValue};
 use meridian_storage::inspect::{StoredIndex, StoredVolume, list_files, scan_file};
 use meridian_storage::{
@@ -74,7 +74,10 @@ fn summarises_surviving_frames() {
         }
         // A scan of the individual entries agrees with the summary.
         let secret = DiskIdentity::read(&*read_only).unwrap().secret;
-        let scanned = list_files(&read_only).unwrap().into_iter().map(|file| scan_file(&read_only, &secret, file).unwrap());
+        let scanned = list_files(&read_only)
+            .unwrap()
+            .into_iter()
+            .map(|file| scan_file(&read_only, &secret, file).unwrap());
         let rounds: Vec<_> = scanned.flat_map(|file| file.rounds).collect();
         assert!(rounds.iter().all(|round| round.is_intact && round.unreadable_entries() == 0));
         let frames = rounds.iter().flat_map(|round| &round.entries);
@@ -107,7 +110,8 @@ fn reports_lanes_of_compacted_frames() {
     let summary = || {
         let (_dir, read_only) = export_read_only(&disk);
         let contents = read(&read_only).unwrap().contents;
-        let lanes = contents.lanes.iter().map(|(lane, report)| (*lane, report.shard, report.start..report.end));
+        let lanes =
+            contents.lanes.iter().map(|(lane, report)| (*lane, report.shard, report.start..report.end));
         (lanes.collect::<Vec<_>>(), contents.shards[&shard(0)].first)
     };
     let lane = frames[0].header.lane();
@@ -166,7 +170,8 @@ fn reports_damage_in_files_that_startup_skips() {
     assert_eq!((report.full_recovery.files_skipped, report.full_recovery.damage.len()), (0, 1));
     assert_eq!(report.full_recovery.shards[&shard(0)].missing, [Seq(1)..=Seq(1)]);
     assert_eq!(report.contents.shards[&shard(0)].matches_index, Some(true));
-    let recovered = Volume::open_at(disk.clone(), CONFIG, stored.replay_point.as_ref(), &|_| Seq(30)).unwrap().1;
+    let recovered =
+        Volume::open_at(disk.clone(), CONFIG, stored.replay_point.as_ref(), &|_| Seq(30)).unwrap().1;
     assert_eq!(report.startup_recovery, recovered, "as a start has it");
 
     // Use an index that belongs to another log.

@@ -66,7 +66,11 @@ fn index_with_gap(extra_frames: u64) -> Index {
     (2..=6).for_each(|seq| run.add(&headers[seq as usize - 1], Timestamp(seq)));
     let run = run.for_replica(Seq(4), |_, _| Some(Offset::ZERO));
     let skipped = index.skip(SHARD, &run, location(Seq(4))).unwrap();
-    assert_eq!((skipped.events, skipped.bytes), (3 * EVENTS_PER_FRAME, 30), "what it had is not counted again");
+    assert_eq!(
+        (skipped.events, skipped.bytes),
+        (3 * EVENTS_PER_FRAME, 30),
+        "what it had is not counted again"
+    );
     let late: Vec<_> = (7..7 + extra_frames).map(|seq| effects(seq, 5)).collect();
     index.apply(SHARD, &late).unwrap();
     index
@@ -81,7 +85,10 @@ fn lane_can_start_inside_gap() {
         assert_eq!(index.lane(lane()).unwrap().unwrap().start, Offset(45), "{extra_frames} frames follow");
         index.trim(lane(), Offset(u64::MAX), now).unwrap();
         let state = index.lane(lane()).unwrap().unwrap();
-        assert_eq!((state.start, state.end), (Offset(60 + extra_frames * EVENTS_PER_FRAME), Offset(60 + extra_frames * EVENTS_PER_FRAME)));
+        assert_eq!(
+            (state.start, state.end),
+            (Offset(60 + extra_frames * EVENTS_PER_FRAME), Offset(60 + extra_frames * EVENTS_PER_FRAME))
+        );
     }
 }
 

@@ -1,20 +1,20 @@
 //! Integration tests of the volume and the index.
 
 mod common;
+mod compaction;
 mod disk_conformance;
 mod failed_release;
-mod sealed_files;
-mod golden;
-mod lane_gaps;
 mod fuzz_decoding;
-mod index_kill;
+mod golden;
 mod index_invariants;
+mod index_kill;
 mod index_model;
 mod index_over_volume;
 mod inspect;
-mod reserve_loan;
+mod lane_gaps;
 mod recycled_files;
-mod compaction;
+mod reserve_loan;
+mod sealed_files;
 mod volume_crashes;
 mod volume_damage;
 mod volume_kill;

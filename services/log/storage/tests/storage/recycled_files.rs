@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::common::{formatted_disk, frame, export_files, seeds, shard};
+use crate::common::{export_files, formatted_disk, frame, seeds, shard};
 use meridian_storage::inspect::{StoredIndex, StoredVolume};
 use meridian_storage::round::RoundHeader;
 use meridian_storage::volume::{file_name, file_number};
@@ -92,7 +92,8 @@ impl TestLog {
         assert!(recovered.damage.is_empty() && !recovered.has_hidden_entries, "{:?}", recovered.damage);
         let actual = recovered.shards.get(&shard_id()).cloned().unwrap_or_default();
         assert!(actual.missing.is_empty() && actual.unsure_from.is_none());
-        let read = |(seq, location): &(Seq, _)| volume.reader().read_expecting(*location, shard_id(), *seq).ok();
+        let read =
+            |(seq, location): &(Seq, _)| volume.reader().read_expecting(*location, shard_id(), *seq).ok();
         let frames: Option<Vec<Frame>> = actual.frames.iter().map(read).collect();
         frames.as_deref() == Some(&self.frames[self.applied.0 as usize..])
             && recovered.promises.get(&shard_id()).copied() == self.promise
@@ -158,7 +159,8 @@ fn stale_rounds_never_reappear() {
                 }
             }
             assert!(log.disk.crashed(), "seed {seed}");
-            let loss = [PowerLoss::KeepNone, PowerLoss::KeepAll, PowerLoss::KeepRandom][rng.random_range(0..3)];
+            let loss =
+                [PowerLoss::KeepNone, PowerLoss::KeepAll, PowerLoss::KeepRandom][rng.random_range(0..3)];
             log.disk.lose_power(loss);
             recycled += usize::from(log.leftover_rounds() > 0);
         }
@@ -235,14 +237,24 @@ fn stale_entries_are_not_accepted_after_lost_write() {
         write_block(&before);
         let inspected = inspect(&log.disk);
         write_block(&written);
-        assert!(inspected.has_hidden_entries && !inspected.damage.is_empty(), "block {block}: {:?}", inspected.damage);
+        assert!(
+            inspected.has_hidden_entries && !inspected.damage.is_empty(),
+            "block {block}: {:?}",
+            inspected.damage
+        );
         let actual = &inspected.shards[&shard_id()];
         let promise = inspected.promises.get(&shard_id()).copied();
         assert!(promise == log.promise || actual.promise_hidden, "block {block}: {promise:?}");
         // Only that round's frames are lost, and the loss is reported.
-        let lost: Vec<Seq> =
-            intact_frames.iter().filter(|frame| !actual.frames.contains(frame)).map(|(seq, _)| *seq).collect();
-        assert!(lost.len() <= 2 && actual.frames.len() + lost.len() == intact_frames.len(), "block {block}: {lost:?}");
+        let lost: Vec<Seq> = intact_frames
+            .iter()
+            .filter(|frame| !actual.frames.contains(frame))
+            .map(|(seq, _)| *seq)
+            .collect();
+        assert!(
+            lost.len() <= 2 && actual.frames.len() + lost.len() == intact_frames.len(),
+            "block {block}: {lost:?}"
+        );
         for seq in lost {
             let is_missing = actual.missing.iter().any(|missing| missing.contains(&seq));
             assert!(is_missing || actual.unsure_from.is_some_and(|from| from <= seq), "block {block}: {seq}");

@@ -131,7 +131,8 @@ fn borrowed_file_stays_reserved_after_restart() {
     let files: Vec<(u64, u64)> = (1..=6)
         .map(|file| (file, writer.reader.scan(file).unwrap().unwrap().rounds.last().unwrap().header.number))
         .collect();
-    let released = writer.handle.release(&files, &[]).unwrap().expect("release should always have a file to roll to");
+    let released =
+        writer.handle.release(&files, &[]).unwrap().expect("release should always have a file to roll to");
     assert_eq!(released.len(), files.len());
     assert!(is_blocked(&published));
     for file in released {

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::common::{VolumeModel, formatted_disk, export_files, seeds, shard};
+use crate::common::{VolumeModel, export_files, formatted_disk, seeds, shard};
 use meridian_storage::inspect::{SealedFilesReport, StoredIndex, StoredVolume};
 use meridian_storage::volume::file_name;
 use meridian_storage::{BLOCK, Entry, ReadOnlyDisk, SimDisk, Volume, VolumeConfig};
@@ -49,8 +49,10 @@ fn reports_damage_like_recovery_and_ignores_current_file() {
         disk.flip_bits(&file_name(rng.random_range(1..last_file)), rng.random_range(0..CONFIG.file_bytes), 1);
         export_files(&disk, dir.path());
         let read_only = open_read_only(dir.path());
-        let recovered = StoredVolume::read(&read_only, &StoredIndex::default(), &|_| {}).unwrap().full_recovery;
-        let expected: Vec<_> = recovered.damage.into_iter().filter(|damage| damage.file < last_file).collect();
+        let recovered =
+            StoredVolume::read(&read_only, &StoredIndex::default(), &|_| {}).unwrap().full_recovery;
+        let expected: Vec<_> =
+            recovered.damage.into_iter().filter(|damage| damage.file < last_file).collect();
         assert_eq!(SealedFilesReport::read(&read_only, &|_| {}).unwrap().damage, expected, "seed {seed}");
         drop(volume);
     }

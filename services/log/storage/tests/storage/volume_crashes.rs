@@ -130,7 +130,8 @@ impl Harness {
                 }
                 _ => {
                     let max_len = [0, 10, 600, 4000, 9000][self.rng.random_range(0..5)];
-                    let payload = (0..self.rng.random_range(0..=max_len)).map(|_| self.rng.random()).collect();
+                    let payload =
+                        (0..self.rng.random_range(0..=max_len)).map(|_| self.rng.random()).collect();
                     Entry::Frame(after.next_frame(id, LogEpoch(self.epoch), payload))
                 }
             };
@@ -341,9 +342,12 @@ impl DiskFile for BuggyFile {
 /// Checks the test itself: the model must detect the omission of any step that makes a round durable.
 #[test]
 fn model_detects_injected_disk_bugs() {
-    for (bug, tries) in
-        [(DiskBug::NoSync, 20), (DiskBug::NoWriteErrors, 40), (DiskBug::NoSyncDir, 40), (DiskBug::CachedReads, 600)]
-    {
+    for (bug, tries) in [
+        (DiskBug::NoSync, 20),
+        (DiskBug::NoWriteErrors, 40),
+        (DiskBug::NoSyncDir, 40),
+        (DiskBug::CachedReads, 600),
+    ] {
         let failing_seed = (0..tries).find(|seed| {
             let run = || Harness::new(*seed, Some(bug)).run(&mut Coverage::default());
             std::panic::catch_unwind(run).is_err()
@@ -356,7 +360,8 @@ fn model_detects_injected_disk_bugs() {
 /// Fault 8: crashes at each operation of creating a volume and rolling files, with every kind of power loss.
 #[test]
 fn survives_crash_at_each_step_of_roll() {
-    let config = VolumeConfig { file_bytes: 8 * 4096, max_round_bytes: 4096, spare_files: 1, reserve_bytes: 0 };
+    let config =
+        VolumeConfig { file_bytes: 8 * 4096, max_round_bytes: 4096, spare_files: 1, reserve_bytes: 0 };
     let applied = |_: ShardId| Seq::ZERO;
     for seed in seeds(12) {
         for step in 1.. {
@@ -390,7 +395,8 @@ fn survives_crash_at_each_step_of_roll() {
                     .unwrap_or_else(|error| panic!("seed {seed}, step {step}: {error}"));
                 let reader = volume.reader();
                 if let Some(difference) = model.first_difference(&recovered, &reader, &applied) {
-                    model = in_flight.take().unwrap_or_else(|| panic!("seed {seed}, step {step}: {difference}"));
+                    model =
+                        in_flight.take().unwrap_or_else(|| panic!("seed {seed}, step {step}: {difference}"));
                     let difference = model.first_difference(&recovered, &reader, &applied);
                     assert_eq!(difference, None, "seed {seed}, step {step}, life {restart}");
                 }
@@ -413,7 +419,8 @@ fn survives_crash_at_each_step_of_roll() {
 /// Fault 35: frames are truncated after an election and replaced in a later epoch, with a crash at each operation.
 #[test]
 fn truncated_frame_never_reappears() {
-    let config = VolumeConfig { file_bytes: 8 * 4096, max_round_bytes: 4096, spare_files: 1, reserve_bytes: 0 };
+    let config =
+        VolumeConfig { file_bytes: 8 * 4096, max_round_bytes: 4096, spare_files: 1, reserve_bytes: 0 };
     let applied = |_: ShardId| Seq(2);
     for seed in seeds(30) {
         for step in 1..40 {
@@ -428,7 +435,8 @@ fn truncated_frame_never_reappears() {
                 let mut after = model.clone();
                 let mut round = Vec::new();
                 for _ in 0..4 {
-                    let frame = Entry::Frame(after.next_frame(shard(0), LogEpoch(epoch), vec![epoch as u8; 900]));
+                    let frame =
+                        Entry::Frame(after.next_frame(shard(0), LogEpoch(epoch), vec![epoch as u8; 900]));
                     after.apply(std::slice::from_ref(&frame), None);
                     round.push(frame);
                 }
@@ -438,7 +446,8 @@ fn truncated_frame_never_reappears() {
                 let last = after.shards[&shard(0)].len() as u64;
                 let truncation = Entry::Truncation { shard: shard(0), from: Seq(last - 1) };
                 after.apply(std::slice::from_ref(&truncation), None);
-                let replacement = Entry::Frame(after.next_frame(shard(0), LogEpoch(epoch), vec![epoch as u8; 700]));
+                let replacement =
+                    Entry::Frame(after.next_frame(shard(0), LogEpoch(epoch), vec![epoch as u8; 700]));
                 if seed % 2 == 0 {
                     rounds.push(vec![truncation, replacement]);
                 } else {

@@ -5,10 +5,12 @@
 
 use std::sync::Arc;
 
-use crate::common::{VolumeModel, SECRET, snapshot_dir, header_fields, formatted_disk, frame, export_files, seeds, shard};
+use crate::common::{
+    SECRET, VolumeModel, export_files, formatted_disk, frame, header_fields, seeds, shard, snapshot_dir,
+};
 use bytes::Bytes;
 use meridian_storage::inspect::{StoredIndex, StoredVolume};
-use meridian_storage::round::{RoundBuilder, RoundHeader, CrcSeed};
+use meridian_storage::round::{CrcSeed, RoundBuilder, RoundHeader};
 use meridian_storage::volume::file_name;
 use meridian_storage::{
     BLOCK, Chain, DamageKind, Disk, DiskIdentity, Entry, FRAME_HEADER_BYTES, Frame, FrameLocation, PowerLoss,
@@ -106,7 +108,8 @@ fn check_invariant(model: &VolumeModel, recovered: &Recovered, reader: &VolumeRe
         let unsure = |seq: Seq| actual.unsure_from.is_some_and(|from| from <= seq);
         for (frame, _) in log {
             let seq = frame.header.seq;
-            let location = actual.frames.iter().find(|(frame_seq, _)| *frame_seq == seq).map(|(_, location)| *location);
+            let location =
+                actual.frames.iter().find(|(frame_seq, _)| *frame_seq == seq).map(|(_, location)| *location);
             let reported = actual.missing.iter().any(|range| range.contains(&seq)) || unsure(seq);
             match location.map(|location| reader.read_expecting(location, *id, seq)) {
                 Some(Ok(read)) if read == *frame => {}
@@ -115,7 +118,8 @@ fn check_invariant(model: &VolumeModel, recovered: &Recovered, reader: &VolumeRe
                 other => return Err(format!("{id}:{seq} of {}: {other:?} in {actual:?}", log.len())),
             }
         }
-        if let Some((seq, _)) = actual.frames.iter().find(|(seq, _)| seq.0 > log.len() as u64 && !unsure(*seq))
+        if let Some((seq, _)) =
+            actual.frames.iter().find(|(seq, _)| seq.0 > log.len() as u64 && !unsure(*seq))
         {
             return Err(format!("{id}:{seq} was truncated and is back"));
         }
@@ -169,15 +173,16 @@ fn reports_mid_log_damage_without_truncating() {
             _ if end > BLOCK as u64 => {
                 let offset = rng.random_range(BLOCK as u64..end);
                 disk.flip_bits(name, offset, 1 << rng.random_range(0..8));
-                damaged_frame = model
-                    .shards
-                    .iter()
-                    .flat_map(|(id, log)| log.iter().map(move |f| (*id, f)))
-                    .find_map(|(id, (frame, location))| {
-                        let location = (*location)?;
-                        let payload = location.offset + FRAME_HEADER_BYTES as u64..location.offset + u64::from(location.len);
-                        (location.file == number && payload.contains(&offset)).then_some((id, frame.header.seq))
-                    });
+                damaged_frame =
+                    model.shards.iter().flat_map(|(id, log)| log.iter().map(move |f| (*id, f))).find_map(
+                        |(id, (frame, location))| {
+                            let location = (*location)?;
+                            let payload = location.offset + FRAME_HEADER_BYTES as u64
+                                ..location.offset + u64::from(location.len);
+                            (location.file == number && payload.contains(&offset))
+                                .then_some((id, frame.header.seq))
+                        },
+                    );
             }
             _ => continue,
         }
@@ -186,7 +191,11 @@ fn reports_mid_log_damage_without_truncating() {
         let inspected = seed.is_multiple_of(30).then(|| inspect(&disk));
         let (mut volume, recovered) = open(&disk);
         if let Some(inspected) = inspected {
-            assert_eq!((&inspected.startup_recovery, &inspected.full_recovery), (&recovered, &recovered), "seed {seed}");
+            assert_eq!(
+                (&inspected.startup_recovery, &inspected.full_recovery),
+                (&recovered, &recovered),
+                "seed {seed}"
+            );
         }
         let reader = volume.reader();
         check_invariant(&model, &recovered, &reader).unwrap_or_else(|reason| panic!("seed {seed}: {reason}"));
@@ -222,7 +231,8 @@ fn reports_mid_log_damage_without_truncating() {
         let mut written: Vec<(ShardId, Frame)> = Vec::new();
         for _ in 0..8 {
             let id = shard(rng.random_range(0..3));
-            let before = written.iter().rev().find(|(shard_id, _)| *shard_id == id).map(|(_, frame)| frame.header);
+            let before =
+                written.iter().rev().find(|(shard_id, _)| *shard_id == id).map(|(_, frame)| frame.header);
             let last = before.or_else(|| recovered.shards.get(&id).and_then(|actual| actual.last));
             let (seq, chain) = last.map_or((Seq(1), Chain::GENESIS), |last| (last.seq.next(), last.chain));
             let next = frame(id, seq, LogEpoch(1000), chain, vec![3; 3000]);
@@ -263,7 +273,10 @@ fn every_read_detects_bit_flips() {
             disk.flip_bits(&file_name(1), byte, 1 << bit);
             assert!(matches!(reader.read(location), Err(ReadError::Damaged { .. })));
             assert!(matches!(reader.read_uncached(location), Err(ReadError::Damaged { .. })));
-            assert!(matches!(reader.read_extent(location, location).read(location), Err(ReadError::Damaged { .. })));
+            assert!(matches!(
+                reader.read_extent(location, location).read(location),
+                Err(ReadError::Damaged { .. })
+            ));
             disk.flip_bits(&file_name(1), byte, 1 << bit);
         }
     }
@@ -273,9 +286,12 @@ fn every_read_detects_bit_flips() {
         Err(ReadError::WrongFrame { found_seq: Seq(1), .. })
     ));
     let mut outside = location;
-    for (file, offset, len) in
-        [(2, location.offset, location.len), (1, 0, 88), (1, location.offset + 4096, 88), (1, u64::MAX - 8, 88)]
-    {
+    for (file, offset, len) in [
+        (2, location.offset, location.len),
+        (1, 0, 88),
+        (1, location.offset + 4096, 88),
+        (1, u64::MAX - 8, 88),
+    ] {
         (outside.file, outside.offset, outside.len) = (file, offset, len);
         assert!(matches!(reader.read(outside), Err(ReadError::OutOfBounds(_))), "{outside:?}");
         assert!(
@@ -310,7 +326,8 @@ fn extent_reads_match_single_reads() {
     }
     // Only the damaged frame fails; its neighbours are still readable.
     disk.flip_bits(&file_name(locations[100].file), locations[100].offset + 3, 1);
-    let file: Vec<FrameLocation> = locations.iter().copied().filter(|location| location.file == locations[100].file).collect();
+    let file: Vec<FrameLocation> =
+        locations.iter().copied().filter(|location| location.file == locations[100].file).collect();
     let read = reader.read_extent(file[0], *file.last().unwrap());
     for location in file {
         assert_eq!(read.read(location).is_err(), location == locations[100], "{location:?}");
@@ -334,7 +351,11 @@ fn reports_hidden_log_start_as_missing() {
     for applied in 0..=2 {
         let (_, recovered) = Volume::open(disk.clone(), CONFIG, &|_| Seq(applied)).unwrap();
         let missing = &recovered.shards[&shard(0)].missing;
-        assert_eq!((recovered.has_hidden_entries, missing), (true, &vec![Seq(1)..=Seq(1)]), "applied up to {applied}");
+        assert_eq!(
+            (recovered.has_hidden_entries, missing),
+            (true, &vec![Seq(1)..=Seq(1)]),
+            "applied up to {applied}"
+        );
     }
 }
 
@@ -422,7 +443,10 @@ fn reports_new_damage_before_old_doubt() {
     volume.write_round(&[doubt(None)]).unwrap();
     drop(volume);
     let (_, undamaged) = open(&disk);
-    assert_eq!((undamaged.shards[&shard(0)].missing.len(), undamaged.shards[&shard(0)].unsure_from), (0, None));
+    assert_eq!(
+        (undamaged.shards[&shard(0)].missing.len(), undamaged.shards[&shard(0)].unsure_from),
+        (0, None)
+    );
     disk.flip_bits(&file_name(1), location.offset, 1);
     let (_, recovered) = open(&disk);
     assert_eq!(recovered.shards[&shard(0)].missing, [Seq(1)..=Seq(1)]);
@@ -438,8 +462,11 @@ fn recover_with_forged_round(secret: &Secret) -> Option<Seq> {
     // The next round starts at block 3, and its payload 152 bytes later. The forged round starts at block 4.
     let (offset, number) = (4 * BLOCK as u64, volume.next_round() + 1);
     let mut inner = RoundBuilder::new(BLOCK);
-    let fake =
-        Frame::build(header_fields(shard(0), Seq(2), LogEpoch(9)), first.header.chain, Bytes::from_static(b"fake"));
+    let fake = Frame::build(
+        header_fields(shard(0), Seq(2), LogEpoch(9)),
+        first.header.chain,
+        Bytes::from_static(b"fake"),
+    );
     inner.push(&Entry::Frame(fake));
     let mut payload = vec![0; BLOCK - 152];
     payload.extend_from_slice(inner.seal(secret, 1, number, offset));

@@ -184,15 +184,21 @@ fn verify(dir: &Path, logs: &mut BTreeMap<u16, ShardModel>, seed: u64, kill: u64
         let id = shard(no);
         let log = logs.entry(no).or_default();
         let recovered_shard = recovered.shards.get(&id).cloned().unwrap_or_default();
-        assert!(recovered_shard.missing.is_empty() && recovered_shard.unsure_from.is_none(), "{context}: {recovered_shard:?}");
+        assert!(
+            recovered_shard.missing.is_empty() && recovered_shard.unsure_from.is_none(),
+            "{context}: {recovered_shard:?}"
+        );
         let actual: BTreeMap<u64, u32> = recovered_shard
             .frames
             .iter()
             .map(|(seq, location)| {
-                let frame: Frame =
-                    reader.read_expecting(*location, id, *seq).expect("read recovered frame");
+                let frame: Frame = reader.read_expecting(*location, id, *seq).expect("read recovered frame");
                 let frame_epoch = frame.header.log_epoch;
-                assert_eq!(frame.payload, payload(id, *seq, frame_epoch), "{context}: {id}:{seq} of epoch {frame_epoch}");
+                assert_eq!(
+                    frame.payload,
+                    payload(id, *seq, frame_epoch),
+                    "{context}: {id}:{seq} of epoch {frame_epoch}"
+                );
                 (seq.0, frame_epoch.0)
             })
             .collect();
@@ -212,8 +218,12 @@ fn verify(dir: &Path, logs: &mut BTreeMap<u16, ShardModel>, seed: u64, kill: u64
             }
         }
         let matching = candidates.iter().rev().find(|(expected, _)| *expected == actual);
-        let (_, complete) = matching.unwrap_or_else(|| panic!("{context}: {id} matches no prefix of the submissions"));
-        assert!(*complete >= acknowledged, "{context}: {id}: {acknowledged} submissions were acknowledged, {complete} are there");
+        let (_, complete) =
+            matching.unwrap_or_else(|| panic!("{context}: {id} matches no prefix of the submissions"));
+        assert!(
+            *complete >= acknowledged,
+            "{context}: {id}: {acknowledged} submissions were acknowledged, {complete} are there"
+        );
         lost += (log.attempts.len() - complete) as u64;
         log.confirmed = actual;
         log.attempts.clear();

@@ -6,12 +6,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::common::{header_fields, formatted_disk, frame, seeds, shard};
+use crate::common::{formatted_disk, frame, header_fields, seeds, shard};
 use meridian_storage::index::{FrameEffects, Index, MemoryKeyValue};
 use meridian_storage::volume::file_name;
 use meridian_storage::{
-    BLOCK, Chain, Entry, FRAME_HEADER_BYTES, Frame, FrameKind, FrameLocation, PowerLoss, Recovered, SimDisk, Volume,
-    VolumeConfig, VolumeError,
+    BLOCK, Chain, Entry, FRAME_HEADER_BYTES, Frame, FrameKind, FrameLocation, PowerLoss, Recovered, SimDisk,
+    Volume, VolumeConfig, VolumeError,
 };
 use meridian_types::{LogEpoch, Offset, Seq, ShardId, Timestamp};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
@@ -79,17 +79,24 @@ impl Fixture {
             // Destroy the round's header, which hides all its entries from recovery.
             self.disk.zero(&file_name(location.file), location.offset - location.offset % BLOCK as u64, 64);
         } else {
-            let offset = location.offset + rng.random_range(FRAME_HEADER_BYTES as u64..u64::from(location.len));
+            let offset =
+                location.offset + rng.random_range(FRAME_HEADER_BYTES as u64..u64::from(location.len));
             self.disk.flip_bits(&file_name(location.file), offset, 1 << rng.random_range(0..8));
         }
     }
 
     /// Applies relocations to the index, as a shard does at startup. Returns each frame's location, or `None` if it is
     /// quarantined.
-    fn frame_locations(&self, volume: &Volume, recovered: &Recovered, index: &Index) -> BTreeMap<Seq, Option<FrameLocation>> {
+    fn frame_locations(
+        &self,
+        volume: &Volume,
+        recovered: &Recovered,
+        index: &Index,
+    ) -> BTreeMap<Seq, Option<FrameLocation>> {
         let recovered_shard = recovered.shards.get(&self.shard_id).cloned().unwrap_or_default();
         for (seq, location) in &recovered_shard.moved {
-            let repaired = volume.reader().read_expecting(*location, self.shard_id, *seq).expect("read repaired frame");
+            let repaired =
+                volume.reader().read_expecting(*location, self.shard_id, *seq).expect("read repaired frame");
             index.relocate(self.shard_id, &[(repaired.header, *location)]).expect("relocate applied frame");
         }
         let listed: BTreeMap<Seq, FrameLocation> = recovered_shard.frames.iter().copied().collect();
@@ -98,7 +105,8 @@ impl Fixture {
                 let seq = Seq(seq);
                 let unsure = recovered_shard.unsure_from.is_some_and(|from| from <= seq);
                 let missing = unsure || recovered_shard.missing.iter().any(|range| range.contains(&seq));
-                let location = index.location(self.shard_id, seq).unwrap().or_else(|| listed.get(&seq).copied());
+                let location =
+                    index.location(self.shard_id, seq).unwrap().or_else(|| listed.get(&seq).copied());
                 (seq, location.filter(|_| !missing))
             })
             .collect()
@@ -136,7 +144,9 @@ fn damaged_frame_is_always_quarantined_or_repaired() {
             let moved: Vec<_> = damaged
                 .iter()
                 .zip(locations)
-                .map(|(seq, location)| (fixture.log[*seq as usize - 1].0.header, location.expect("a frame's")))
+                .map(|(seq, location)| {
+                    (fixture.log[*seq as usize - 1].0.header, location.expect("a frame's"))
+                })
                 .collect();
             if rng.random_bool(0.7) {
                 index.relocate(fixture.shard_id, &moved).expect("relocate applied frames");
@@ -153,9 +163,9 @@ fn damaged_frame_is_always_quarantined_or_repaired() {
         }
         drop((volume, index));
         fixture.kv.crash();
-        fixture
-            .disk
-            .lose_power([PowerLoss::KeepRandom, PowerLoss::KeepNone, PowerLoss::KeepAll][rng.random_range(0..3)]);
+        fixture.disk.lose_power(
+            [PowerLoss::KeepRandom, PowerLoss::KeepNone, PowerLoss::KeepAll][rng.random_range(0..3)],
+        );
 
         let (volume, recovered, index) = fixture.open().expect("open damaged volume");
         let mark = index.applied(fixture.shard_id).unwrap().map_or(Seq::ZERO, |mark| mark.seq);
@@ -174,7 +184,11 @@ fn damaged_frame_is_always_quarantined_or_repaired() {
         // Damage the repaired copy too, and repair it again.
         if let (Ok(_), Some(seq)) = (&written, damaged.first()) {
             let location = frame_locations[&Seq(*seq)].expect("checked above");
-            fixture.disk.flip_bits(&file_name(location.file), location.offset + FRAME_HEADER_BYTES as u64 + 1, 4);
+            fixture.disk.flip_bits(
+                &file_name(location.file),
+                location.offset + FRAME_HEADER_BYTES as u64 + 1,
+                4,
+            );
             drop((volume, index));
             let (mut volume, recovered, index) = fixture.open().expect("open damaged volume");
             let frame_locations = fixture.frame_locations(&volume, &recovered, &index);
@@ -211,9 +225,13 @@ fn rewritten_frames_replace_lost_rounds() {
         volume.write_round(&repairs).expect("write repairs");
         let (_, recovered, _) = fixture.open().expect("open damaged volume");
         let recovered_shard = &recovered.shards[&fixture.shard_id];
-        assert!(recovered_shard.missing.is_empty() && recovered_shard.unsure_from.is_none(), "seed {seed}: {recovered_shard:?}");
+        assert!(
+            recovered_shard.missing.is_empty() && recovered_shard.unsure_from.is_none(),
+            "seed {seed}: {recovered_shard:?}"
+        );
         // A rebuilt index replays all the frames.
-        let (volume, recovered) = Volume::open(fixture.disk.clone(), CONFIG, &|_| Seq::ZERO).expect("a volume");
+        let (volume, recovered) =
+            Volume::open(fixture.disk.clone(), CONFIG, &|_| Seq::ZERO).expect("a volume");
         let recovered_shard = &recovered.shards[&fixture.shard_id];
         let seqs: Vec<u64> = recovered_shard.frames.iter().map(|(seq, _)| seq.0).collect();
         assert_eq!(seqs, (1..=10).collect::<Vec<_>>(), "seed {seed}");
@@ -249,7 +267,10 @@ fn doubt_covers_earlier_damage_until_cleared() {
         fixture.damage(10, &mut rng, true);
         let (mut volume, recovered, _) = fixture.open().expect("open damaged volume");
         let recovered_shard = &recovered.shards[&fixture.shard_id];
-        assert!(recovered_shard.missing.contains(&(Seq(8)..=Seq(8))) && recovered_shard.unsure_from.is_some(), "{recovered_shard:?}");
+        assert!(
+            recovered_shard.missing.contains(&(Seq(8)..=Seq(8))) && recovered_shard.unsure_from.is_some(),
+            "{recovered_shard:?}"
+        );
 
         let doubt = |from| Entry::Doubt { shard: fixture.shard_id, from };
         volume
@@ -266,7 +287,11 @@ fn doubt_covers_earlier_damage_until_cleared() {
         volume.write_round(&[doubt(Some(Seq(8))), Entry::Frame(next.clone())]).unwrap();
         let (mut volume, recovered, _) = fixture.open().expect("open damaged volume");
         let recovered_shard = &recovered.shards[&fixture.shard_id];
-        assert_eq!((recovered_shard.doubt, recovered_shard.last), (Some(Seq(8)), Some(next.header)), "seed {seed}");
+        assert_eq!(
+            (recovered_shard.doubt, recovered_shard.last),
+            (Some(Seq(8)), Some(next.header)),
+            "seed {seed}"
+        );
         volume.write_round(&[doubt(None)]).unwrap();
         let (_, recovered, _) = fixture.open().expect("open damaged volume");
         let recovered_shard = &recovered.shards[&fixture.shard_id];
@@ -320,5 +345,8 @@ fn doubt_cleared_after_truncation_leaves_nothing_missing() {
     drop(volume);
     let (_, recovered, _) = fixture.open().unwrap();
     let recovered_shard = &recovered.shards[&shard];
-    assert_eq!((recovered_shard.end, recovered_shard.doubt, recovered_shard.missing.as_slice()), (Seq(3), None, &[][..]));
+    assert_eq!(
+        (recovered_shard.end, recovered_shard.doubt, recovered_shard.missing.as_slice()),
+        (Seq(3), None, &[][..])
+    );
 }

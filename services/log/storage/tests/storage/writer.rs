@@ -195,8 +195,10 @@ fn blocks_on_full_disk_and_resumes(mode: WriteMode) {
     let log = build_log(shard(0), 400, 2000);
     wait_for_spare_file(&fixture);
     fixture.disk.set_capacity(fixture.disk.used_bytes());
-    let receivers: Vec<_> =
-        log.iter().map(|frame| submit(&fixture.handle, shard(0), vec![Entry::Frame(frame.clone())])).collect();
+    let receivers: Vec<_> = log
+        .iter()
+        .map(|frame| submit(&fixture.handle, shard(0), vec![Entry::Frame(frame.clone())]))
+        .collect();
     wait_for("full", || fixture.handle.is_full());
     wait_for("the room left is used", || {
         let queued = fixture.handle.queued_bytes();
@@ -227,7 +229,8 @@ fn skips_queued_frames_dropped_by_truncation(mode: WriteMode) {
     wait_for("the first round", || fixture.handle.synced_rounds() == 1);
     let frames: Vec<_> = old[2..5].iter().cloned().map(Entry::Frame).collect();
     let third = submit(&fixture.handle, shard(0), frames);
-    let other = submit(&fixture.handle, shard(1), build_log(shard(1), 2, 10).into_iter().map(Entry::Frame).collect());
+    let other =
+        submit(&fixture.handle, shard(1), build_log(shard(1), 2, 10).into_iter().map(Entry::Frame).collect());
     let mut model = VolumeModel::default();
     model.apply(&old[..3].iter().cloned().map(Entry::Frame).collect::<Vec<_>>(), None);
     let replacement = model.next_frame(shard(0), LogEpoch(2), vec![9; 50]);
@@ -284,7 +287,8 @@ fn out_of_order_frame_is_fatal(mode: WriteMode) {
 /// Submits `frames` and returns the name of the thread that completed them.
 fn completing_thread(handle: &WriterHandle, frames: &[Frame]) -> String {
     let (sender, receiver) = channel();
-    let report_thread = move |_| sender.send(std::thread::current().name().unwrap_or_default().to_owned()).unwrap();
+    let report_thread =
+        move |_| sender.send(std::thread::current().name().unwrap_or_default().to_owned()).unwrap();
     let entries = frames.iter().cloned().map(Entry::Frame).collect();
     handle.submit(Submission { shard: shard(0), entries, on_flushed: Box::new(report_thread) });
     receiver.recv_timeout(TIMEOUT).unwrap()

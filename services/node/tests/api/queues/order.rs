@@ -29,8 +29,9 @@ async fn preserves_key_order_across_partition_increase() {
     }
     let (mut handled, mut count) = (BTreeMap::<_, Vec<Vec<u8>>>::new(), 0);
     while count < keys * steps {
-        let leased =
-            receive(queues(&node), v1::ReceiveRequest { max_events: 1_000, ..receive_request("a") }).await.unwrap();
+        let leased = receive(queues(&node), v1::ReceiveRequest { max_events: 1_000, ..receive_request("a") })
+            .await
+            .unwrap();
         assert!(!leased.is_empty(), "the queue stalled after {count} events");
         count += leased.len();
         let mut settlements = Vec::new();
@@ -61,7 +62,8 @@ async fn preserves_moved_key_order_during_mirror_catch_up() {
     let shard = |partition| shard_of(stream, Partition(partition), 4);
     let added = (1..16).find(|partition| shard(*partition) != shard(0)).unwrap();
     let ballast = StreamId(us.create_stream("ballast", 16).await.id);
-    let same_shard_partition = (0..16).find(|partition| shard_of(ballast, Partition(*partition), 4) == shard(0)).unwrap();
+    let same_shard_partition =
+        (0..16).find(|partition| shard_of(ballast, Partition(*partition), 4) == shard(0)).unwrap();
     eu.request_stop();
     eu.wait_stopped().await;
     let large = "x".repeat(512 * 1024);

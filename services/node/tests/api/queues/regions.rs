@@ -16,7 +16,8 @@ async fn start_with_leased_job() -> (TestNode, TestNode, v1::LeasedEvent) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn other_region_rejects_regional_queue_worker() {
     let (us, eu, _) = start_with_leased_job().await;
-    let response = queues(&us).receive(v1::ReceiveRequest { wait_ms: 0, ..receive_request("a") }).await.unwrap();
+    let response =
+        queues(&us).receive(v1::ReceiveRequest { wait_ms: 0, ..receive_request("a") }).await.unwrap();
     let pinned = v1::ReceiveRequest { region: response.into_inner().region, ..receive_request("a") };
     wait_until("eu refuses the worker", async || {
         let error = receive(queues(&eu), pinned.clone()).await.unwrap_err();
@@ -30,7 +31,11 @@ async fn other_region_rejects_regional_queue_worker() {
     .await;
     let restarted = v1::ReceiveRequest { failed_over: true, ..receive_request("a") };
     assert_reason(receive(queues(&eu), restarted).await, Reason::NotLeader, "it would repeat the history");
-    assert_eq!(value(&receive_one(&eu, receive_request("b")).await), b"done", "a region may still have its own queue");
+    assert_eq!(
+        value(&receive_one(&eu, receive_request("b")).await),
+        b"done",
+        "a region may still have its own queue"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -80,7 +85,10 @@ async fn former_active_region_stops_exporting_metrics() {
     let lag = r#"meridian_group_lag_events{stream="jobs",group="billing"}"#;
     wait_until("us exports the lag", async || us.metric(lag).await == 1).await;
 
-    wait_until("eu takes over", async || !receive(queues(&eu), receive_request("b")).await.unwrap_or_default().is_empty())
+    wait_until("eu takes over", async || {
+        !receive(queues(&eu), receive_request("b")).await.unwrap_or_default().is_empty()
+    })
+    .await;
+    wait_until("only eu exports the lag", async || (us.metric(lag).await, eu.metric(lag).await) == (0, 1))
         .await;
-    wait_until("only eu exports the lag", async || (us.metric(lag).await, eu.metric(lag).await) == (0, 1)).await;
 }

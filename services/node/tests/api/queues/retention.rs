@@ -23,13 +23,19 @@ async fn counts(node: &TestNode) -> v1::QueueCounts {
 
 async fn reset_to_start(node: &TestNode) {
     let to = Some(v1::GroupStart { from: Some(v1::group_start::From::Earliest(v1::Earliest {})) });
-    let reset =
-        v1::ResetGroupRequest { stream: Some(stream_ref("jobs")), group: "billing".into(), to, dry_run: false };
+    let reset = v1::ResetGroupRequest {
+        stream: Some(stream_ref("jobs")),
+        group: "billing".into(),
+        to,
+        dry_run: false,
+    };
     groups(node).reset_group(reset).await.unwrap();
 }
 
 async fn reject_next(node: &TestNode, dead_letters: u64) {
-    settle(queues(node), &receive_one(node, receive_request("a")).await, Outcome::Reject("never".into())).await.unwrap();
+    settle(queues(node), &receive_one(node, receive_request("a")).await, Outcome::Reject("never".into()))
+        .await
+        .unwrap();
     wait_until("its dead letter is stored", async || {
         let group = get_group(node).await;
         group.queue_counts.unwrap().dead == dead_letters && group.lag.unwrap().events == 0
@@ -100,7 +106,9 @@ async fn redrive_skips_jobs_redelivered_by_reset() {
         reject_next(&node, dead_letters).await;
     }
     reset_to_start(&node).await;
-    settle(queues(&node), &receive_one(&node, receive_request("a")).await, Outcome::Done(true)).await.unwrap();
+    settle(queues(&node), &receive_one(&node, receive_request("a")).await, Outcome::Done(true))
+        .await
+        .unwrap();
     reject_next(&node, 1).await;
     assert_eq!((state_at(&node, 0).await, state_at(&node, 1).await), (State::Done, State::Dead));
     assert_eq!(redrive(&node, "").await, (1, 0));

@@ -4,8 +4,8 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use meridian_access::{
-    ApiKey, AccessDenied, Grant, Grants, HomeTenant, KeyId, KeyAuthError, PrincipalKind, Permission, PrincipalName, Proof,
-    Resource, Signature, StoredKey,
+    AccessDenied, ApiKey, Grant, Grants, HomeTenant, KeyAuthError, KeyId, Permission, PrincipalKind,
+    PrincipalName, Proof, Resource, Signature, StoredKey,
 };
 use meridian_types::{TenantName, Timestamp};
 use rpds::RedBlackTreeMapSync;
@@ -65,7 +65,12 @@ impl Access {
     ///
     /// # Errors
     /// [`Denied`] names the missing permission.
-    pub fn authorize(&self, principal: &PrincipalName, permission: Permission, resource: &Resource) -> Result<(), AccessDenied> {
+    pub fn authorize(
+        &self,
+        principal: &PrincipalName,
+        permission: Permission,
+        resource: &Resource,
+    ) -> Result<(), AccessDenied> {
         self.grants.decide(principal, permission, resource)
     }
 
@@ -151,7 +156,11 @@ impl Access {
         }
     }
 
-    pub(super) fn create_account(&mut self, row: ServiceAccountRow, at: Timestamp) -> Result<bool, CatalogError> {
+    pub(super) fn create_account(
+        &mut self,
+        row: ServiceAccountRow,
+        at: Timestamp,
+    ) -> Result<bool, CatalogError> {
         if row.name.kind() != PrincipalKind::Service || row.description.len() > MAX_DESCRIPTION_BYTES {
             return Err(CatalogError::new(
                 Code::Malformed,
@@ -162,7 +171,9 @@ impl Access {
             ));
         }
         let existing = self.account(&row.name);
-        if existing.is_some_and(|existing| row.description.is_empty() || existing.description == row.description) {
+        if existing
+            .is_some_and(|existing| row.description.is_empty() || existing.description == row.description)
+        {
             return Ok(false);
         }
         let created_at = existing.map_or(at, |existing| existing.created_at);
@@ -171,7 +182,8 @@ impl Access {
     }
 
     pub(super) fn delete_account(&mut self, name: &PrincipalName) -> bool {
-        let key_ids: Vec<KeyId> = self.keys().filter(|key| key.principal == *name).map(|key| key.id).collect();
+        let key_ids: Vec<KeyId> =
+            self.keys().filter(|key| key.principal == *name).map(|key| key.id).collect();
         for id in key_ids {
             self.keys.remove_mut(&id);
         }

@@ -6,8 +6,8 @@ use meridian_access::{Permission, PrincipalName, Role};
 use meridian_types::{TenantId, TenantName, Timestamp};
 
 use super::command::AccessChange;
-use super::metering::Lifecycle;
 use super::error::{CatalogError, CatalogErrorCode as Code};
+use super::metering::Lifecycle;
 use super::reply::{Outcome, Reply};
 use super::rows::TenantRow;
 use super::state::Catalog;
@@ -130,7 +130,8 @@ impl Catalog {
         if id == TenantId::SYSTEM {
             return Err(system_tenant_error());
         }
-        let reject = |reason: &str| Err(CatalogError::new(Code::TenantInUse, format!("tenant {name} {reason}")));
+        let reject =
+            |reason: &str| Err(CatalogError::new(Code::TenantInUse, format!("tenant {name} {reason}")));
         if id == TenantId::DEFAULT {
             return reject("is built in and cannot be deleted");
         }

@@ -10,7 +10,11 @@ fn principal_name(name: &str) -> PrincipalName {
 }
 
 fn grant(principal: &str, role: &str, resource: &str) -> Grant {
-    Grant { principal: principal_name(principal), role: role.parse().unwrap(), resource: resource.parse().unwrap() }
+    Grant {
+        principal: principal_name(principal),
+        role: role.parse().unwrap(),
+        resource: resource.parse().unwrap(),
+    }
 }
 
 fn key(id: u64, principal: &str, expires: Option<u64>) -> StoredKey {
@@ -77,13 +81,22 @@ fn changes_are_idempotent_and_survive_snapshot() {
         description: String::new(),
         created_at: Timestamp(0),
     };
-    assert_eq!(apply_access(&mut catalog, 9, AccessChange::CreateServiceAccount(without_description)), Ok(false));
-    assert_eq!(catalog.access().account(&principal_name("service:billing")).unwrap().description, "for a test");
+    assert_eq!(
+        apply_access(&mut catalog, 9, AccessChange::CreateServiceAccount(without_description)),
+        Ok(false)
+    );
+    assert_eq!(
+        catalog.access().account(&principal_name("service:billing")).unwrap().description,
+        "for a test"
+    );
     assert_eq!(Catalog::restore(&catalog.snapshot()).as_ref(), Ok(&catalog));
 
     let billing = || principal_name("service:billing");
     for expected in [true, false] {
-        assert_eq!(apply_access(&mut catalog, 9, AccessChange::DeleteServiceAccount(billing())), Ok(expected));
+        assert_eq!(
+            apply_access(&mut catalog, 9, AccessChange::DeleteServiceAccount(billing())),
+            Ok(expected)
+        );
         assert_eq!(
             apply_access(&mut catalog, 9, AccessChange::DeleteTenant("shop".parse().unwrap())),
             Ok(expected)
@@ -112,7 +125,11 @@ fn rejects_removing_last_owner_with_valid_key() {
     );
     apply_access(&mut catalog, 9, AccessChange::CreateApiKey(key(2, "user:bob", Some(50)))).unwrap();
     let revoke = || AccessChange::RevokeApiKey(KeyId(1));
-    assert_eq!(apply_access(&mut catalog, 50, revoke()), Err(CatalogErrorCode::LastOwner), "that key has expired");
+    assert_eq!(
+        apply_access(&mut catalog, 50, revoke()),
+        Err(CatalogErrorCode::LastOwner),
+        "that key has expired"
+    );
     assert_eq!(apply_access(&mut catalog, 49, revoke()), Ok(true));
     // No owner has a valid key any more, so the last-owner check does not apply.
     assert_eq!(apply_access(&mut catalog, 50, AccessChange::DeleteGrant(ada())), Ok(true));
@@ -124,7 +141,10 @@ fn rejects_invalid_or_dangling_references() {
     catalog.apply(command_at(5, create_stream_change("orders", 1))).unwrap();
     let tenant = |name: &str| name.parse().unwrap();
     for (change, code) in [
-        (AccessChange::CreateGrant(grant("service:x", "viewer", "cluster")), CatalogErrorCode::AccountNotFound),
+        (
+            AccessChange::CreateGrant(grant("service:x", "viewer", "cluster")),
+            CatalogErrorCode::AccountNotFound,
+        ),
         (AccessChange::CreateApiKey(key(3, "service:x", None)), CatalogErrorCode::AccountNotFound),
         (AccessChange::CreateApiKey(key(3, "node:1", None)), CatalogErrorCode::Malformed),
         (AccessChange::CreateApiKey(key(1, "user:eve", None)), CatalogErrorCode::Malformed),
@@ -136,7 +156,8 @@ fn rejects_invalid_or_dangling_references() {
     ] {
         assert_eq!(apply_access(&mut catalog, 9, change.clone()), Err(code), "{change:?}");
     }
-    let grant_on_missing_stream = AccessChange::CreateGrant(grant("user:bob", "viewer", "default/not-there-yet"));
+    let grant_on_missing_stream =
+        AccessChange::CreateGrant(grant("user:bob", "viewer", "default/not-there-yet"));
     assert_eq!(apply_access(&mut catalog, 9, grant_on_missing_stream), Ok(true));
 
     apply_access(&mut catalog, 9, AccessChange::CreateTenant(tenant("shop"))).unwrap();
@@ -149,12 +170,17 @@ fn rejects_invalid_or_dangling_references() {
     );
 
     catalog.feature_level = FeatureLevel::Groups.number() - 1;
-    for (resource, expected) in [("default/x@y", Err(CatalogErrorCode::FeatureLevel)), ("default/x", Ok(true))] {
+    for (resource, expected) in
+        [("default/x@y", Err(CatalogErrorCode::FeatureLevel)), ("default/x", Ok(true))]
+    {
         let change = AccessChange::CreateGrant(grant("user:bob", "consumer", resource));
         assert_eq!(apply_access(&mut catalog, 9, change), expected, "{resource}");
     }
     catalog.feature_level = FeatureLevel::Access.number() - 1;
-    assert_eq!(apply_access(&mut catalog, 9, create_account("service:x")), Err(CatalogErrorCode::FeatureLevel));
+    assert_eq!(
+        apply_access(&mut catalog, 9, create_account("service:x")),
+        Err(CatalogErrorCode::FeatureLevel)
+    );
 }
 
 #[test]
@@ -173,12 +199,20 @@ fn verifies_only_keys_created_with_scram() {
         Ok(true)
     );
     catalog.feature_level = FeatureLevel::Scram.number();
-    for change in [create_scram_key(3), create_scram_key(4), create_scram_key(5), AccessChange::RevokeApiKey(KeyId(5))] {
+    for change in
+        [create_scram_key(3), create_scram_key(4), create_scram_key(5), AccessChange::RevokeApiKey(KeyId(5))]
+    {
         assert_eq!(apply_access(&mut catalog, 9, change), Ok(true));
     }
     let restored = Catalog::restore(&catalog.snapshot()).unwrap();
     let verified_key = |name: &str, id, hash| {
-        let proof = Proof::new(principal_name(name), hash, "said".into(), &secret(id).reveal(), Salt::for_principal(&billing));
+        let proof = Proof::new(
+            principal_name(name),
+            hash,
+            "said".into(),
+            &secret(id).reveal(),
+            Salt::for_principal(&billing),
+        );
         restored.access().verify_scram_proof(&proof).map(|(key, _)| key.id.0)
     };
     for hash in [ScramHash::Sha256, ScramHash::Sha512] {
@@ -221,9 +255,16 @@ fn clears_home_tenant_with_its_tenant_grant_or_account() {
     ] {
         apply_access(&mut catalog, 6, step.clone()).unwrap();
         catalog = Catalog::from_bytes(&catalog.to_bytes()).unwrap();
-        assert_eq!(catalog.access().home(&principal_name(lender)).map(|home| home.tenant.as_str()), home, "{step:?}");
+        assert_eq!(
+            catalog.access().home(&principal_name(lender)).map(|home| home.tenant.as_str()),
+            home,
+            "{step:?}"
+        );
     }
-    assert_eq!(apply_access(&mut catalog, 7, set_home("shop", false)), Err(CatalogErrorCode::AccountNotFound));
+    assert_eq!(
+        apply_access(&mut catalog, 7, set_home("shop", false)),
+        Err(CatalogErrorCode::AccountNotFound)
+    );
     assert_eq!(apply_access(&mut catalog, 7, set_home("bank", false)), Err(CatalogErrorCode::TenantNotFound));
 }
 
@@ -237,9 +278,11 @@ fn publishing_in_tenant_requires_publish_grant() {
         ("publisher", "cluster", true),
     ] {
         apply_access(&mut catalog, 6, create_account("service:job")).unwrap();
-        apply_access(&mut catalog, 6, AccessChange::CreateGrant(grant("service:job", role, resource))).unwrap();
+        apply_access(&mut catalog, 6, AccessChange::CreateGrant(grant("service:job", role, resource)))
+            .unwrap();
         assert_eq!(catalog.can_publish_in("service:job", TenantId::DEFAULT), is_allowed, "{role} {resource}");
-        apply_access(&mut catalog, 6, AccessChange::DeleteServiceAccount(principal_name("service:job"))).unwrap();
+        apply_access(&mut catalog, 6, AccessChange::DeleteServiceAccount(principal_name("service:job")))
+            .unwrap();
         assert!(!catalog.can_publish_in("service:job", TenantId::DEFAULT));
     }
 }

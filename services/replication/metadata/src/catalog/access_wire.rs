@@ -48,7 +48,8 @@ impl TryFrom<v1::CatalogChangeAccess> for AccessChange {
     type Error = CatalogError;
 
     fn try_from(wire: v1::CatalogChangeAccess) -> Result<Self, CatalogError> {
-        let empty_error = || CatalogError::new(CatalogErrorCode::Malformed, "the access control change is empty");
+        let empty_error =
+            || CatalogError::new(CatalogErrorCode::Malformed, "the access control change is empty");
         Ok(match wire.change.ok_or_else(empty_error)? {
             WireChange::CreateTenant(name) => Self::CreateTenant(parse(&name)?),
             WireChange::DeleteTenant(name) => Self::DeleteTenant(parse(&name)?),
@@ -109,8 +110,8 @@ fn key_to_wire(key: &StoredKey) -> v1::CatalogApiKey {
 
 fn key_from_wire(wire: &v1::CatalogApiKey) -> Result<StoredKey, CatalogError> {
     let hash = wire.blake3.as_ref().try_into();
-    let hash =
-        hash.map_err(|_| CatalogError::new(CatalogErrorCode::Malformed, "an API key hash must have 32 bytes"))?;
+    let hash = hash
+        .map_err(|_| CatalogError::new(CatalogErrorCode::Malformed, "an API key hash must have 32 bytes"))?;
     let verifier = |wire: &Option<v1::CatalogScramVerifier>| {
         let wire = wire.as_ref()?;
         Some(Verifier { stored_key: wire.stored_key.to_vec(), server_key: wire.server_key.to_vec() })
@@ -136,7 +137,11 @@ fn grant_to_wire(grant: &Grant) -> v1::CatalogGrant {
 }
 
 fn grant_from_wire(wire: &v1::CatalogGrant) -> Result<Grant, CatalogError> {
-    Ok(Grant { principal: parse(&wire.principal)?, role: parse(&wire.role)?, resource: parse(&wire.resource)? })
+    Ok(Grant {
+        principal: parse(&wire.principal)?,
+        role: parse(&wire.role)?,
+        resource: parse(&wire.resource)?,
+    })
 }
 
 fn home_to_wire(principal: &PrincipalName, home: Option<&HomeTenant>) -> v1::CatalogHomeTenant {

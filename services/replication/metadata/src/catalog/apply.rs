@@ -15,14 +15,14 @@ use super::audit::change_audit;
 use super::billing_changes::{billing_level, change_billing};
 use super::command::{Change, Command, CreateStream, Genesis, UpdateStream};
 use super::deletions::{record_deletion, settle_deletion};
-use super::fields::{invalid_name, check_labels};
+use super::error::{CatalogError, CatalogErrorCode as Code, malformed, reject};
+use super::fields::{check_labels, invalid_name};
 use super::metering::Lifecycle;
 use super::nodes::check_node;
 use super::quotas::{check_quota, update_partition_count};
-use super::error::{CatalogError, CatalogErrorCode as Code, malformed, reject};
 use super::reply::{Outcome, Reply};
 use super::rows::{NodeRow, RegionRow, StreamRow, StreamSettings, TenantRow};
-use super::state::{RecordedReply, Catalog, BootstrapInfo, MAX_RECORDED_REPLIES};
+use super::state::{BootstrapInfo, Catalog, MAX_RECORDED_REPLIES, RecordedReply};
 use crate::catalog::FeatureLevel;
 
 /// A cluster's stream ids start at one of this many offsets, which are `STREAM_ID_RANGE_SIZE` apart.
@@ -68,7 +68,9 @@ impl Catalog {
     /// # Errors
     /// [`CatalogError`] if the command is rejected. The state is then unchanged.
     pub fn apply(&mut self, command: Command) -> Reply {
-        if let Some(recorded) = self.recent_replies.iter().rev().find(|entry| entry.request_id == command.request_id) {
+        if let Some(recorded) =
+            self.recent_replies.iter().rev().find(|entry| entry.request_id == command.request_id)
+        {
             return Ok(recorded.outcome.clone());
         }
         let Command { request_id, at, change } = command;
@@ -154,7 +156,10 @@ impl Catalog {
             self.regions.insert_mut(region.id, Arc::new(region));
         }
         for node in genesis.nodes {
-            self.nodes.insert_mut(node.id, Arc::new(NodeRow { added_after_genesis: false, replaces: None, ..node }));
+            self.nodes.insert_mut(
+                node.id,
+                Arc::new(NodeRow { added_after_genesis: false, replaces: None, ..node }),
+            );
         }
         let tenant = TenantRow { id: TenantId::DEFAULT, name: TenantName::default() };
         self.insert_tenant(tenant);
@@ -171,7 +176,12 @@ impl Catalog {
     }
 
     /// Creates a system stream, and the system tenant if necessary. The stream has one partition, so each region's events stay in order.
-    pub(super) fn create_system_stream(&mut self, name: &str, settings: StreamSettings, at: Timestamp) -> Reply {
+    pub(super) fn create_system_stream(
+        &mut self,
+        name: &str,
+        settings: StreamSettings,
+        at: Timestamp,
+    ) -> Reply {
         let name = StreamName::new(name).map_err(|error| invalid_name(&error))?;
         self.insert_tenant(TenantRow { id: TenantId::SYSTEM, name: TenantName::system() });
         let settings = StreamSettings { partitions: 1, ..settings };
@@ -207,7 +217,15 @@ impl Catalog {
         let id = StreamId(self.next_stream);
         let past_partition_counts = vec![];
         let (version, created_at) = (1, at);
-        let stream = StreamRow { id, tenant, name: name.clone(), settings, created_at, version, past_partition_counts };
+        let stream = StreamRow {
+            id,
+            tenant,
+            name: name.clone(),
+            settings,
+            created_at,
+            version,
+            past_partition_counts,
+        };
         let stream = Arc::new(stream);
         self.next_stream += 1;
         self.streams.insert_mut(id, Arc::clone(&stream));
@@ -256,7 +274,8 @@ impl Catalog {
             past_partition_counts.drain(..surplus);
         }
         let version = stream.version + 1;
-        let stream = Arc::new(StreamRow { settings, version, past_partition_counts, ..StreamRow::clone(&stream) });
+        let stream =
+            Arc::new(StreamRow { settings, version, past_partition_counts, ..StreamRow::clone(&stream) });
         self.streams.insert_mut(id, Arc::clone(&stream));
         Ok(Outcome::StreamUpdated(stream))
     }

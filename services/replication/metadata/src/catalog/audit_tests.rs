@@ -46,7 +46,11 @@ fn audit_stream_is_created_once_and_immutable() {
         Change::ChangeAccess(AccessChange::CreateTenant(TenantName::system())),
     ] {
         let before = catalog.clone();
-        assert_eq!(error_code(apply_encoded(&mut catalog, change.clone())), CatalogErrorCode::TenantInUse, "{change:?}");
+        assert_eq!(
+            error_code(apply_encoded(&mut catalog, change.clone())),
+            CatalogErrorCode::TenantInUse,
+            "{change:?}"
+        );
         assert_eq!(catalog, before);
     }
     // The system tenant does not use up a tenant id.
@@ -97,7 +101,12 @@ fn rejects_audit_changes_below_feature_level() {
         Change::ChangeAccess(AccessChange::CreateGrant(grant(Role::Auditor))),
         Change::ChangeAccess(AccessChange::DeleteGrant(grant(Role::Auditor))),
     ] {
-        assert_eq!(error_code(apply_encoded(&mut catalog, change.clone())), CatalogErrorCode::FeatureLevel, "{change:?}");
+        assert_eq!(
+            error_code(apply_encoded(&mut catalog, change.clone())),
+            CatalogErrorCode::FeatureLevel,
+            "{change:?}"
+        );
     }
-    apply_encoded(&mut catalog, Change::ChangeAccess(AccessChange::CreateGrant(grant(Role::Viewer)))).unwrap();
+    apply_encoded(&mut catalog, Change::ChangeAccess(AccessChange::CreateGrant(grant(Role::Viewer))))
+        .unwrap();
 }

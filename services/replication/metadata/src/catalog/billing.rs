@@ -10,9 +10,9 @@ use meridian_wire::v1;
 use meridian_wire::v1::billing_fact::Fact;
 use rpds::RedBlackTreeMapSync;
 
-use super::fields::{to_u16, parse_principal};
-use super::outbox::Outbox;
 use super::error::{CatalogError, malformed};
+use super::fields::{parse_principal, to_u16};
+use super::outbox::Outbox;
 
 /// The catalog's billing state. Cheap to clone, because versions share unchanged data.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -242,7 +242,9 @@ pub(super) fn from_snapshot(state: Option<v1::CatalogBillingState>) -> Result<Bi
     let next_stream = StreamId(state.first_metered_stream_id);
     let tenant_quotas = state.tenant_quotas.into_iter();
     let mut billing = Billing {
-        metering_start: state.metering.map(|metering| Arc::new(MeteringStart { metering, next_stream, incarnations })),
+        metering_start: state
+            .metering
+            .map(|metering| Arc::new(MeteringStart { metering, next_stream, incarnations })),
         outbox: Outbox::from_rows(state.last_fact, state.waiting),
         deleted_cards: state.deleted_rate_cards.into_iter().collect(),
         tenant_quotas: tenant_quotas.map(|(tenant, quota)| (TenantId(tenant), Arc::new(quota))).collect(),

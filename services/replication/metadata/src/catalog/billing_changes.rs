@@ -12,11 +12,11 @@ use meridian_wire::v1::billing_fact::Fact;
 
 use super::billing::{Billing, CardRow};
 use super::command::BillingChange;
+use super::error::{CatalogError, CatalogErrorCode as Code, malformed, reject};
 use super::fields::{check_labels, check_name};
 use super::metering::start_metering;
 use super::organisations::put_organisation;
 use super::quotas::{delete_quota, put_quota};
-use super::error::{CatalogError, CatalogErrorCode as Code, malformed, reject};
 use super::reply::{Outcome, Reply};
 use super::state::Catalog;
 use crate::catalog::FeatureLevel;
@@ -134,7 +134,12 @@ impl Billing {
         Ok(())
     }
 
-    fn put_card(&mut self, card: v1::RateCard, terms_version: u64, at: Timestamp) -> Result<bool, CatalogError> {
+    fn put_card(
+        &mut self,
+        card: v1::RateCard,
+        terms_version: u64,
+        at: Timestamp,
+    ) -> Result<bool, CatalogError> {
         let existing = self.card(&card.name);
         if existing.is_some_and(|existing| existing.card.text == card.text) {
             return Ok(false);
@@ -176,7 +181,10 @@ impl Billing {
             ));
         }
         let is_in_range = thresholds.iter().all(|threshold| (1..=MAX_THRESHOLD_PERCENT).contains(threshold));
-        if thresholds.len() > MAX_THRESHOLDS || !is_in_range || !thresholds.is_sorted_by(|left, next| left < next) {
+        if thresholds.len() > MAX_THRESHOLDS
+            || !is_in_range
+            || !thresholds.is_sorted_by(|left, next| left < next)
+        {
             return Err(malformed(format!(
                 "a budget can have at most {MAX_THRESHOLDS} thresholds, in ascending order, from 1 to \
                  {MAX_THRESHOLD_PERCENT} per cent"
@@ -207,7 +215,12 @@ impl Billing {
         self.metering().map(drop).ok_or_else(|| malformed("cannot bill before usage metering has started"))
     }
 
-    fn seal_invoices(&mut self, invoices: Vec<v1::Invoice>, terms_version: u64, at: Timestamp) -> Result<bool, CatalogError> {
+    fn seal_invoices(
+        &mut self,
+        invoices: Vec<v1::Invoice>,
+        terms_version: u64,
+        at: Timestamp,
+    ) -> Result<bool, CatalogError> {
         self.check_metered()?;
         self.check_terms_version(terms_version)?;
         let mut billed = BTreeSet::new();
@@ -245,7 +258,12 @@ impl Billing {
     }
 
     /// Issues a credit note, even if the organisation has been deleted.
-    fn issue_credit_note(&mut self, note: v1::Invoice, terms_version: u64, at: Timestamp) -> Result<bool, CatalogError> {
+    fn issue_credit_note(
+        &mut self,
+        note: v1::Invoice,
+        terms_version: u64,
+        at: Timestamp,
+    ) -> Result<bool, CatalogError> {
         self.check_metered()?;
         self.check_terms_version(terms_version)?;
         if note.kind() != v1::invoice::Kind::CreditNote || note.corrects.is_empty() {

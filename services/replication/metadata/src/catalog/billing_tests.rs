@@ -10,7 +10,8 @@ use crate::catalog::FeatureLevel;
 /// snapshot.
 fn apply_checked(catalog: &mut Catalog, change: Change) -> Reply {
     let before = catalog.clone();
-    let reply = reply_from_bytes(&StateMachine::apply(catalog, &command_at(5, change).to_bytes()).unwrap()).unwrap();
+    let reply =
+        reply_from_bytes(&StateMachine::apply(catalog, &command_at(5, change).to_bytes()).unwrap()).unwrap();
     assert!(reply.is_ok() || *catalog == before, "{reply:?}");
     assert_eq!(Catalog::restore(&catalog.snapshot()).as_ref(), Ok(&*catalog));
     reply
@@ -21,7 +22,11 @@ fn apply_billing(catalog: &mut Catalog, change: BillingChange) -> Result<bool, C
     bill_at(catalog, change, None)
 }
 
-fn bill_at(catalog: &mut Catalog, what: BillingChange, version: Option<u64>) -> Result<bool, CatalogErrorCode> {
+fn bill_at(
+    catalog: &mut Catalog,
+    what: BillingChange,
+    version: Option<u64>,
+) -> Result<bool, CatalogErrorCode> {
     match apply_checked(catalog, Change::billing(what, version)).map_err(|refusal| refusal.code)? {
         Outcome::BillingChanged { changed, revision, .. } if revision == catalog.revision() => Ok(changed),
         other => panic!("{other:?}"),
@@ -34,7 +39,9 @@ fn apply_access(catalog: &mut Catalog, change: AccessChange) {
 
 fn with_tenants(names: &[&str]) -> Catalog {
     let mut catalog = bootstrapped_catalog();
-    names.iter().for_each(|name| apply_access(&mut catalog, AccessChange::CreateTenant(name.parse().unwrap())));
+    names
+        .iter()
+        .for_each(|name| apply_access(&mut catalog, AccessChange::CreateTenant(name.parse().unwrap())));
     catalog
 }
 
@@ -91,7 +98,9 @@ fn drain_facts(catalog: &mut Catalog) -> Vec<String> {
         Fact::Region(region) => format!("region {}", region.name),
         Fact::Tenant(tenant) => format!("tenant {}{}", tenant.name, suffix(tenant.deleted)),
         Fact::Stream(stream) => format!("stream {}{}", stream.name, suffix(stream.deleted)),
-        Fact::Organisation(organisation) => format!("{} v{} of {}", organisation.name, organisation.version, organisation.tenants.len()),
+        Fact::Organisation(organisation) => {
+            format!("{} v{} of {}", organisation.name, organisation.version, organisation.tenants.len())
+        }
         Fact::OrganisationDeleted(id) => format!("organisation {id} deleted"),
         Fact::RateCard(card) => format!("card {} v{}", card.name, card.version),
         Fact::Invoice(invoice) => format!("{} {}", invoice.number, invoice.organisation),
@@ -115,7 +124,10 @@ fn snapshot_omits_unused_billing_state() {
     let start = BillingChange::StartMetering(1000);
     assert_eq!(apply_billing(&mut catalog, start), Err(CatalogErrorCode::FeatureLevel));
     let grant = AccessChange::CreateGrant("user:ada billing cluster".parse().unwrap());
-    assert_eq!(error_code(apply_checked(&mut catalog, Change::ChangeAccess(grant))), CatalogErrorCode::FeatureLevel);
+    assert_eq!(
+        error_code(apply_checked(&mut catalog, Change::ChangeAccess(grant))),
+        CatalogErrorCode::FeatureLevel
+    );
 }
 
 #[test]
@@ -126,9 +138,16 @@ fn metering_starts_once_and_records_existing_objects() {
     assert_eq!(put_card(&mut catalog, "list", "a", "EUR"), Ok(true));
     let start = BillingChange::StartMetering;
     for invalid in [0, 500, 7000, 7_200_000] {
-        assert_eq!(apply_billing(&mut catalog, start(invalid)), Err(CatalogErrorCode::Malformed), "{invalid}");
+        assert_eq!(
+            apply_billing(&mut catalog, start(invalid)),
+            Err(CatalogErrorCode::Malformed),
+            "{invalid}"
+        );
     }
-    assert_eq!((apply_billing(&mut catalog, start(1000)), apply_billing(&mut catalog, start(2000))), (Ok(true), Ok(false)));
+    assert_eq!(
+        (apply_billing(&mut catalog, start(1000)), apply_billing(&mut catalog, start(2000))),
+        (Ok(true), Ok(false))
+    );
     let expected = [
         "metering 1000",
         "region us",
@@ -144,7 +163,10 @@ fn metering_starts_once_and_records_existing_objects() {
     assert_eq!((usage.settings.partitions, usage.settings.has_retention()), (1, false));
     assert!(meridian_types::limits::event_bytes(&usage.settings.labels) > MAX_BILLING_COMMAND_BYTES);
     assert_eq!(usage.settings.labels["window.ms"], "1000");
-    assert_eq!(error_code(apply_checked(&mut catalog, Change::DeleteStream(usage.id))), CatalogErrorCode::TenantInUse);
+    assert_eq!(
+        error_code(apply_checked(&mut catalog, Change::DeleteStream(usage.id))),
+        CatalogErrorCode::TenantInUse
+    );
     assert_ne!(catalog.audit_stream(), Some(&usage));
 
     let new = create_stream(&mut catalog, "new", 1);
@@ -159,10 +181,17 @@ fn metering_starts_once_and_records_existing_objects() {
 #[test]
 fn tenant_belongs_to_one_organisation_until_deletion() {
     let mut catalog = with_tenants(&["a", "b"]);
-    assert_eq!(apply_billing(&mut catalog, put_organisation(organisation("acme", "", &["b", "a"]))), Ok(true));
+    assert_eq!(
+        apply_billing(&mut catalog, put_organisation(organisation("acme", "", &["b", "a"]))),
+        Ok(true)
+    );
     assert_eq!(drain_facts(&mut catalog).first().map(String::as_str), Some("metering 3600000"));
-    assert_eq!(apply_billing(&mut catalog, put_organisation(organisation("acme", "", &["a", "b"]))), Ok(false));
-    let owned_by = |owner: &str| v1::Organisation { owners: vec![owner.into()], ..organisation("x", "", &[]) };
+    assert_eq!(
+        apply_billing(&mut catalog, put_organisation(organisation("acme", "", &["a", "b"]))),
+        Ok(false)
+    );
+    let owned_by =
+        |owner: &str| v1::Organisation { owners: vec![owner.into()], ..organisation("x", "", &[]) };
     let labels = [(String::new(), String::new())].into();
     for (rejected, expected_code) in [
         (organisation("no name", "", &[]), CatalogErrorCode::BadName),
@@ -176,12 +205,22 @@ fn tenant_belongs_to_one_organisation_until_deletion() {
         (owned_by("service:gone"), CatalogErrorCode::AccountNotFound),
         (v1::Organisation { labels, ..organisation("x", "", &[]) }, CatalogErrorCode::Malformed),
     ] {
-        assert_eq!(apply_billing(&mut catalog, put_organisation(rejected.clone())), Err(expected_code), "{}", rejected.name);
+        assert_eq!(
+            apply_billing(&mut catalog, put_organisation(rejected.clone())),
+            Err(expected_code),
+            "{}",
+            rejected.name
+        );
     }
-    for (expected, reply) in
-        [(0, Err(CatalogErrorCode::VersionConflict)), (2, Err(CatalogErrorCode::VersionConflict)), (1, Ok(false))]
-    {
-        assert_eq!(bill_at(&mut catalog, put_organisation(organisation("acme", "", &["a", "b"])), Some(expected)), reply);
+    for (expected, reply) in [
+        (0, Err(CatalogErrorCode::VersionConflict)),
+        (2, Err(CatalogErrorCode::VersionConflict)),
+        (1, Ok(false)),
+    ] {
+        assert_eq!(
+            bill_at(&mut catalog, put_organisation(organisation("acme", "", &["a", "b"])), Some(expected)),
+            reply
+        );
     }
 
     apply_access(&mut catalog, AccessChange::DeleteTenant("a".parse().unwrap()));
@@ -204,9 +243,16 @@ fn deleting_organisation_deletes_budgets() {
     assert_eq!(apply_billing(&mut catalog, budget(&[])), Err(CatalogErrorCode::BillingNotFound));
     apply_billing(&mut catalog, put_organisation(organisation("acme", "", &[]))).unwrap();
     for invalid in [&[0][..], &[80, 80], &[100, 80], &[1001]] {
-        assert_eq!(apply_billing(&mut catalog, budget(invalid)), Err(CatalogErrorCode::Malformed), "{invalid:?}");
+        assert_eq!(
+            apply_billing(&mut catalog, budget(invalid)),
+            Err(CatalogErrorCode::Malformed),
+            "{invalid:?}"
+        );
     }
-    assert_eq!((apply_billing(&mut catalog, budget(&[50])), apply_billing(&mut catalog, budget(&[50]))), (Ok(true), Ok(false)));
+    assert_eq!(
+        (apply_billing(&mut catalog, budget(&[50])), apply_billing(&mut catalog, budget(&[50]))),
+        (Ok(true), Ok(false))
+    );
     apply_billing(&mut catalog, put_organisation(organisation("acme", "", &["default"]))).unwrap();
     assert_eq!(catalog.billing().organisation("acme").unwrap().budgets().count(), 1);
     apply_billing(&mut catalog, BillingChange::DeleteOrganisation("acme".into())).unwrap();
@@ -236,8 +282,12 @@ fn enforces_stream_and_partition_quotas() {
     assert_eq!((rejected.reason, details), (Reason::QuotaUsedUp, ["tenant:default", "partitions", "5", "2"]));
     let second_stream = create_stream(&mut catalog, "two", 1);
     assert_eq!(create_stream(&mut catalog, "two", 1), second_stream, "what is there is answered");
-    assert_eq!(error_code(apply_checked(&mut catalog, create_stream_change("three", 1))), CatalogErrorCode::QuotaUsedUp);
-    let update = |settings| Change::UpdateStream(UpdateStream { id: second_stream, settings, expected_version: None });
+    assert_eq!(
+        error_code(apply_checked(&mut catalog, create_stream_change("three", 1))),
+        CatalogErrorCode::QuotaUsedUp
+    );
+    let update =
+        |settings| Change::UpdateStream(UpdateStream { id: second_stream, settings, expected_version: None });
     assert_eq!(error_code(apply_checked(&mut catalog, update(settings(3)))), CatalogErrorCode::QuotaUsedUp);
     apply_checked(&mut catalog, update(settings(2))).unwrap();
     assert_eq!(catalog.partition_count(TenantId::DEFAULT), 5);
@@ -275,7 +325,11 @@ fn deleting_holder_removes_quota_and_ownership() {
     apply_billing(&mut catalog, quota("shop", "", Some(1))).unwrap();
     assert!(catalog.usage_stream().is_some(), "stored bytes are metered");
     let owners = vec![name.to_string()];
-    apply_billing(&mut catalog, put_organisation(v1::Organisation { owners, ..organisation("acme", "", &[]) })).unwrap();
+    apply_billing(
+        &mut catalog,
+        put_organisation(v1::Organisation { owners, ..organisation("acme", "", &[]) }),
+    )
+    .unwrap();
 
     apply_access(&mut catalog, AccessChange::DeleteServiceAccount(name.clone()));
     apply_access(&mut catalog, AccessChange::DeleteTenant("shop".parse().unwrap()));
@@ -298,7 +352,10 @@ fn never_reuses_rate_card_version() {
     let delete = || BillingChange::DeleteRateCard("list".into());
     assert_eq!(apply_billing(&mut catalog, delete()), Err(CatalogErrorCode::CardInUse));
     apply_billing(&mut catalog, put_organisation(organisation("acme", "", &[]))).unwrap();
-    assert_eq!((apply_billing(&mut catalog, delete()), apply_billing(&mut catalog, delete())), (Ok(true), Ok(false)));
+    assert_eq!(
+        (apply_billing(&mut catalog, delete()), apply_billing(&mut catalog, delete())),
+        (Ok(true), Ok(false))
+    );
     put_card(&mut catalog, "list", "b", "USD").unwrap();
     assert_eq!(catalog.billing().card("list").unwrap().card.version, 3);
 }
@@ -335,7 +392,11 @@ fn numbers_invoices_without_gaps_and_rejects_stale_terms() {
     let kind = v1::invoice::Kind::CreditNote.into();
     let note = v1::Invoice { kind, corrects: "INV-000001".into(), ..invoice(&catalog, "a", "2026-01") };
     let (credit, version) = (BillingChange::Credit(note), Some(catalog.billing().terms_version()));
-    assert_eq!(apply_billing(&mut catalog, credit.clone(),), Err(CatalogErrorCode::Malformed), "a version is required");
+    assert_eq!(
+        apply_billing(&mut catalog, credit.clone(),),
+        Err(CatalogErrorCode::Malformed),
+        "a version is required"
+    );
     assert_eq!(bill_at(&mut catalog, credit.clone(), version), Ok(true));
     assert_eq!(
         bill_at(&mut catalog, credit, version),
@@ -345,7 +406,10 @@ fn numbers_invoices_without_gaps_and_rejects_stale_terms() {
     assert_eq!(drain_facts(&mut catalog), ["INV-000001 a", "INV-000002 b", "INV-000003 b", "CN-000001 a"]);
 
     assert_eq!(put_card(&mut catalog, "list", "c", "USD"), Err(CatalogErrorCode::MonthSealed));
-    assert_eq!(apply_billing(&mut catalog, put_organisation(organisation("a", "dollars", &[]))), Err(CatalogErrorCode::MonthSealed));
+    assert_eq!(
+        apply_billing(&mut catalog, put_organisation(organisation("a", "dollars", &[]))),
+        Err(CatalogErrorCode::MonthSealed)
+    );
 }
 
 #[test]
@@ -356,7 +420,11 @@ fn full_outbox_blocks_creation_but_not_deletion() {
     let large = v1::RateCard { text: "x".repeat(64 << 20), ..Default::default() };
     catalog.billing.record_fact(Fact::RateCard(large), Timestamp(5));
     let shop = Change::ChangeAccess(AccessChange::CreateTenant("shop".parse().unwrap()));
-    for creation in [create_stream_change("more", 1), shop, Change::billing(put_organisation(organisation("acme", "", &[])), None)] {
+    for creation in [
+        create_stream_change("more", 1),
+        shop,
+        Change::billing(put_organisation(organisation("acme", "", &[])), None),
+    ] {
         assert_eq!(error_code(catalog.apply(command_at(6, creation))), CatalogErrorCode::FactsFull);
     }
     catalog.apply(command_at(6, Change::Audit(AuditChange::Open))).unwrap();
@@ -386,8 +454,12 @@ fn only_a_restore_sets_an_opening_balance_and_only_before_the_first_invoice() {
             ..Default::default()
         })
     };
-    let forged =
-        || put_organisation(v1::Organisation { opening_balance: balance("2020-01"), ..organisation("acme", "", &[]) });
+    let forged = || {
+        put_organisation(v1::Organisation {
+            opening_balance: balance("2020-01"),
+            ..organisation("acme", "", &[])
+        })
+    };
     assert_eq!(apply_billing(&mut catalog, restore("2026-01")), Ok(false), "there is no such organisation");
     assert_eq!(apply_billing(&mut catalog, forged()), Ok(true));
     assert_eq!(catalog.billing().organisation("acme").unwrap().organisation.opening_balance, None);

@@ -17,9 +17,9 @@ use super::command::{
     AuditChange, Change, Command, CreateStream, Genesis, RequestId, RestoreRegion, SettleDeletion,
     UpdateStream,
 };
-use super::fields::{invalid_name, parse_cursor, to_u16, parse_uuid};
-use super::past_incarnation::{PastIncarnation, from_legacy};
 use super::error::{CatalogError, CatalogErrorCode, malformed};
+use super::fields::{invalid_name, parse_cursor, parse_uuid, to_u16};
+use super::past_incarnation::{PastIncarnation, from_legacy};
 use super::reply::{Outcome, Reply};
 use super::rows::{Deletion, NodeRow, RegionRetention, RegionRow, StreamRow, StreamSettings, TenantRow};
 

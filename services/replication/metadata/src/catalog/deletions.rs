@@ -41,7 +41,9 @@ pub(super) fn settle_deletion(catalog: &mut Catalog, settle: SettleDeletion) -> 
         } else {
             let regions: BTreeSet<RegionId> = pending_nodes.values().copied().collect();
             let mut merged = Cursor::start(stream);
-            for (lane, next) in deletion.resolved_before.lanes().chain(resolved_before.iter().flat_map(Cursor::lanes)) {
+            for (lane, next) in
+                deletion.resolved_before.lanes().chain(resolved_before.iter().flat_map(Cursor::lanes))
+            {
                 if regions.contains(&lane.origin.region) {
                     merged.advance(lane.origin, lane.partition, next);
                 }

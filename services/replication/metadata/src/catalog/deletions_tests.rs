@@ -46,9 +46,15 @@ fn tracks_deletion_until_every_node_acknowledges() {
     assert_eq!(catalog.deletions().count(), 0);
     settle(&mut catalog, &[2], &[]);
 
-    let wrong_stream =
-        SettleDeletion { stream: StreamId(1), acked_nodes: vec![], resolved_before: Some(Cursor::start(StreamId(2))) };
-    assert_eq!(error_code(catalog.apply(command_at(9, Change::SettleDeletion(wrong_stream)))), CatalogErrorCode::Malformed);
+    let wrong_stream = SettleDeletion {
+        stream: StreamId(1),
+        acked_nodes: vec![],
+        resolved_before: Some(Cursor::start(StreamId(2))),
+    };
+    assert_eq!(
+        error_code(catalog.apply(command_at(9, Change::SettleDeletion(wrong_stream)))),
+        CatalogErrorCode::Malformed
+    );
 }
 
 #[test]
@@ -60,7 +66,10 @@ fn does_not_track_deletions_below_feature_level() {
     catalog.apply(command_at(6, Change::DeleteStream(StreamId(1)))).unwrap();
     assert_eq!(catalog.deletions().count(), 0);
     let settle = SettleDeletion { stream: StreamId(1), acked_nodes: vec![], resolved_before: None };
-    assert_eq!(error_code(catalog.apply(command_at(7, Change::SettleDeletion(settle)))), CatalogErrorCode::FeatureLevel);
+    assert_eq!(
+        error_code(catalog.apply(command_at(7, Change::SettleDeletion(settle)))),
+        CatalogErrorCode::FeatureLevel
+    );
 }
 
 #[test]
@@ -73,7 +82,8 @@ fn lists_deleted_streams_with_same_name() {
         catalog.apply(command_at(2, Change::DeleteStream(id))).unwrap();
     }
     catalog.apply(command_at(1, create_stream_change("orders", 1))).unwrap();
-    let predecessors = |id| catalog.deleted_predecessors(catalog.stream(StreamId(id)).unwrap()).collect::<Vec<_>>();
+    let predecessors =
+        |id| catalog.deleted_predecessors(catalog.stream(StreamId(id)).unwrap()).collect::<Vec<_>>();
     assert_eq!(predecessors(5), [StreamId(4), StreamId(3), StreamId(1)]);
     assert_eq!(predecessors(2), []);
 }

@@ -21,7 +21,11 @@ pub const HOUR_MS: u64 = 3_600_000;
 const MAX_EVENT_BYTES: usize = MAX_BILLING_COMMAND_BYTES + 1024 * 1024;
 
 /// Returns false if metering had already started.
-pub(super) fn start_metering(catalog: &mut Catalog, window_ms: u64, at: Timestamp) -> Result<bool, CatalogError> {
+pub(super) fn start_metering(
+    catalog: &mut Catalog,
+    window_ms: u64,
+    at: Timestamp,
+) -> Result<bool, CatalogError> {
     let window = MeteringWindow::from_millis(window_ms)
         .map_err(|expected| malformed(format!("invalid usage window of {window_ms} ms: {expected}")))?;
     if catalog.billing.metering_start.is_some() {

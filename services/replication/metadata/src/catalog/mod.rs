@@ -14,9 +14,9 @@ mod billing_changes;
 mod command;
 mod convert;
 mod deletions;
+mod error;
 mod feature_level;
 mod fields;
-mod retention;
 mod machine;
 mod metering;
 mod naming;
@@ -25,9 +25,9 @@ mod organisations;
 mod outbox;
 mod past_incarnation;
 mod quotas;
-mod error;
 mod reply;
 mod restore;
+mod retention;
 mod rows;
 mod share_groups;
 mod snapshot;
@@ -45,16 +45,16 @@ pub use command::{
     AccessChange, AuditChange, BillingChange, Change, Command, CreateStream, Genesis, RequestId,
     RestoreRegion, SettleDeletion, UpdateStream,
 };
+pub use error::{CatalogError, CatalogErrorCode};
 pub use feature_level::{FeatureLevel, MAX_FEATURE_LEVEL};
 pub use fields::check_name;
-pub use retention::RetentionPolicy;
 pub use metering::HOUR_MS;
 pub use organisations::check_organisation;
 pub use past_incarnation::PastIncarnation;
 pub use quotas::QuotaHolder;
-pub use error::{CatalogError, CatalogErrorCode};
 pub use reply::{Outcome, Reply};
 pub use restore::has_recovered;
+pub use retention::RetentionPolicy;
 pub use rows::{
     Deletion, NodeRow, RegionRetention, RegionRow, ServiceAccountRow, StreamRow, StreamSettings, TenantRow,
 };

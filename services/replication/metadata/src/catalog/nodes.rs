@@ -78,7 +78,10 @@ impl Catalog {
             )),
             Some(existing) if existing.region != node.region => Err(reject(
                 Code::NodeChanged,
-                format!("node {} is in region {} and cannot move to another region", node.id, existing.region),
+                format!(
+                    "node {} is in region {} and cannot move to another region",
+                    node.id, existing.region
+                ),
             )),
             Some(_) => Ok(()),
             None if !self.has_level(FeatureLevel::NodeChanges) => Err(reject(
@@ -94,7 +97,11 @@ impl Catalog {
     }
 
     /// Validates and returns the node that `node` replaces. Once recorded, it cannot change.
-    fn check_replaced(&self, node: &NodeRow, existing: Option<NodeId>) -> Result<Option<NodeId>, CatalogError> {
+    fn check_replaced(
+        &self,
+        node: &NodeRow,
+        existing: Option<NodeId>,
+    ) -> Result<Option<NodeId>, CatalogError> {
         let Some(old) = node.replaces.filter(|old| existing != Some(*old)) else { return Ok(existing) };
         if let Some(existing) = existing {
             let message =
@@ -183,8 +190,9 @@ impl Catalog {
         self.nodes.remove_mut(&id);
         self.removed_nodes.insert_mut(id, node.disk);
         // Past-incarnation data that only this node held is abandoned, so recovery stops waiting for it.
-        if let Some(region) =
-            self.region(node.region).filter(|row| row.past.iter().any(|past| past.node_seqs.contains_key(&id)))
+        if let Some(region) = self
+            .region(node.region)
+            .filter(|row| row.past.iter().any(|past| past.node_seqs.contains_key(&id)))
         {
             let mut row = RegionRow::clone(region);
             row.past.iter_mut().for_each(|past| drop(past.node_seqs.remove(&id)));

@@ -10,9 +10,9 @@ use meridian_wire::v1::billing_fact::Fact;
 
 use super::access_changes::system_tenant_error;
 use super::billing::{Billing, CardRow, OrganisationRow};
-use super::fields::{invalid_name, check_labels, check_name, parse_principal};
-use super::metering::{HOUR_MS, start_metering};
 use super::error::{CatalogError, CatalogErrorCode as Code, malformed, reject};
+use super::fields::{check_labels, check_name, invalid_name, parse_principal};
+use super::metering::{HOUR_MS, start_metering};
 use super::state::Catalog;
 
 /// An organisation's size is limited, because every node holds it in memory and its invoice must fit in one command.
@@ -36,7 +36,8 @@ pub fn check_organisation(organisation: &v1::Organisation) -> Result<(), Catalog
         labels.iter().map(|(key, value)| key.len() + value.len()).sum()
     };
     let shared_bytes = label_bytes(labels);
-    let tenants_bytes = tenants.iter().map(|tenant| tenant.name.len() + label_bytes(&tenant.labels) + shared_bytes).sum();
+    let tenants_bytes =
+        tenants.iter().map(|tenant| tenant.name.len() + label_bytes(&tenant.labels) + shared_bytes).sum();
     for (count, max, unit) in [
         (display_name.len(), MAX_DISPLAY_NAME_BYTES, "bytes in its display name"),
         (owners.len(), MAX_OWNERS, "owners"),
@@ -69,8 +70,10 @@ pub(super) fn put_organisation(
             (_, 0) => "already exists".to_owned(),
             _ => format!("is at version {version}, not {expected}"),
         };
-        let message =
-            format!("organisation {} {conflict}; fetch the organisation's current settings and retry", requested.name);
+        let message = format!(
+            "organisation {} {conflict}; fetch the organisation's current settings and retry",
+            requested.name
+        );
         return Err(reject(Code::VersionConflict, message));
     }
     requested.owners.sort();
@@ -103,7 +106,9 @@ fn resolve_tenants(catalog: &Catalog, organisation: &mut v1::Organisation) -> Re
     }
     for tenant in &mut organisation.tenants {
         let id = require_user_tenant(catalog, &tenant.name)?;
-        if let Some(other) = catalog.billing.tenant_organisations.get(&id).filter(|other| **other != organisation.name) {
+        if let Some(other) =
+            catalog.billing.tenant_organisations.get(&id).filter(|other| **other != organisation.name)
+        {
             let message = format!(
                 "tenant {} belongs to organisation {other}; remove the tenant from that organisation first",
                 tenant.name
@@ -134,7 +139,11 @@ impl Billing {
         })
     }
 
-    fn check_assigned_card(&self, requested: &v1::Organisation, existing: &OrganisationRow) -> Result<(), CatalogError> {
+    fn check_assigned_card(
+        &self,
+        requested: &v1::Organisation,
+        existing: &OrganisationRow,
+    ) -> Result<(), CatalogError> {
         let v1::Organisation { name, rate_card, .. } = requested;
         if rate_card.is_empty() {
             return Ok(());
@@ -175,7 +184,12 @@ impl Billing {
     }
 
     /// Stores `organisation` as its next version.
-    fn update_organisation(&mut self, row: OrganisationRow, mut organisation: v1::Organisation, at: Timestamp) {
+    fn update_organisation(
+        &mut self,
+        row: OrganisationRow,
+        mut organisation: v1::Organisation,
+        at: Timestamp,
+    ) {
         organisation.version += 1;
         self.record_terms_fact(Fact::Organisation(organisation.clone()), at);
         self.release_tenants(&row);

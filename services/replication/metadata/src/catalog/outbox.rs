@@ -32,7 +32,11 @@ impl Outbox {
     /// Rebuilds the outbox from a snapshot.
     pub fn from_rows(last_number: u64, pending: Vec<v1::BillingFact>) -> Self {
         let bytes = pending.iter().map(fact_size).sum();
-        Self { pending: pending.into_iter().map(|fact| (fact.number, Arc::new(fact))).collect(), last_number, bytes }
+        Self {
+            pending: pending.into_iter().map(|fact| (fact.number, Arc::new(fact))).collect(),
+            last_number,
+            bytes,
+        }
     }
 
     /// The last number assigned to a fact.

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use meridian_types::{Incarnation, NodeId, Origin, RegionId, Seq};
 use meridian_wire::v1;
 
-use super::fields::to_u16;
 use super::error::{CatalogError, malformed};
+use super::fields::to_u16;
 
 /// A node's applied seq for each shard, keyed by origin and shard number.
 pub type ShardPositions = BTreeMap<(Origin, u32), Seq>;
@@ -71,7 +71,8 @@ impl PastIncarnation {
 /// Encodes each seq as its distance from the highest, which is small, because a log entry holds only about 48 KiB.
 impl From<&PastIncarnation> for v1::PastShards {
     fn from(past: &PastIncarnation) -> Self {
-        let through: Vec<u64> = (0..).map_while(|shard_no| past.highest_seq(shard_no)).map(|seq| seq.0).collect();
+        let through: Vec<u64> =
+            (0..).map_while(|shard_no| past.highest_seq(shard_no)).map(|seq| seq.0).collect();
         let deficits = |seqs: &[Seq]| -> Vec<u64> {
             through.iter().zip(seqs).map(|(through, seq)| through.saturating_sub(seq.0)).collect()
         };
@@ -81,7 +82,11 @@ impl From<&PastIncarnation> for v1::PastShards {
         Self {
             origin: Some(past.origin.into()),
             holders: holders.collect(),
-            elsewhere_lacks: if remote_seqs.iter().all(|deficits| *deficits == 0) { vec![] } else { remote_seqs },
+            elsewhere_lacks: if remote_seqs.iter().all(|deficits| *deficits == 0) {
+                vec![]
+            } else {
+                remote_seqs
+            },
             through,
         }
     }
@@ -112,8 +117,16 @@ impl TryFrom<v1::PastShards> for PastIncarnation {
 }
 
 /// Converts the legacy `recovered` field, which holds the seqs to recover for the previous incarnation.
-pub(super) fn from_legacy(region: RegionId, ended_incarnation: u16, recovered: Vec<u64>) -> Option<PastIncarnation> {
+pub(super) fn from_legacy(
+    region: RegionId,
+    ended_incarnation: u16,
+    recovered: Vec<u64>,
+) -> Option<PastIncarnation> {
     let origin = Origin { region, incarnation: Incarnation(ended_incarnation) };
     let remote_seqs: Vec<Seq> = recovered.into_iter().map(Seq).collect();
-    (!remote_seqs.is_empty() && ended_incarnation > 0).then(|| PastIncarnation { origin, remote_seqs, node_seqs: BTreeMap::new() })
+    (!remote_seqs.is_empty() && ended_incarnation > 0).then(|| PastIncarnation {
+        origin,
+        remote_seqs,
+        node_seqs: BTreeMap::new(),
+    })
 }

@@ -7,10 +7,10 @@ use meridian_types::{TenantId, TenantName, Timestamp};
 use meridian_wire::v1;
 
 use super::billing::Billing;
+use super::error::{CatalogError, CatalogErrorCode as Code, malformed, reject};
 use super::fields::{invalid_name, parse_principal};
 use super::metering::{HOUR_MS, start_metering};
 use super::organisations::require_user_tenant;
-use super::error::{CatalogError, CatalogErrorCode as Code, malformed, reject};
 use super::state::Catalog;
 
 /// The tenant or principal that a quota applies to.
@@ -63,12 +63,19 @@ pub(super) fn check_quota(
              set`"
         );
         let error = reject(Code::QuotaUsedUp, message).with_detail("subject", format_args!("tenant:{name}"));
-        return Err(error.with_detail("quota", resource).with_detail("limit", limit).with_detail("excess", excess));
+        return Err(error
+            .with_detail("quota", resource)
+            .with_detail("limit", limit)
+            .with_detail("excess", excess));
     }
     Ok(())
 }
 
-pub(super) fn put_quota(catalog: &mut Catalog, quota: v1::Quota, at: Timestamp) -> Result<bool, CatalogError> {
+pub(super) fn put_quota(
+    catalog: &mut Catalog,
+    quota: v1::Quota,
+    at: Timestamp,
+) -> Result<bool, CatalogError> {
     let quota = Arc::new(quota);
     match QuotaHolder::from_fields(&quota.tenant, &quota.principal)? {
         QuotaHolder::Tenant(name) => {
@@ -100,7 +107,11 @@ pub(super) fn put_quota(catalog: &mut Catalog, quota: v1::Quota, at: Timestamp) 
     Ok(true)
 }
 
-pub(super) fn delete_quota(catalog: &mut Catalog, tenant: &str, principal: &str) -> Result<bool, CatalogError> {
+pub(super) fn delete_quota(
+    catalog: &mut Catalog,
+    tenant: &str,
+    principal: &str,
+) -> Result<bool, CatalogError> {
     Ok(match QuotaHolder::from_fields(tenant, principal)? {
         QuotaHolder::Tenant(name) => {
             let tenant = catalog.tenant_by_name(&name).map(|row| row.id);

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use meridian_types::{Incarnation, NodeId, Origin, RegionId, RegionName, Seq, ShardId};
 
 use super::command::RestoreRegion;
-use super::past_incarnation::PastIncarnation;
 use super::error::{CatalogError, CatalogErrorCode as Code, malformed, reject};
+use super::past_incarnation::PastIncarnation;
 use super::reply::{Outcome, Reply};
 use super::rows::{NodeRow, RegionRow};
 use super::state::Catalog;
@@ -25,7 +25,8 @@ impl Catalog {
     /// incarnations of its own region are left to the process that serves them.
     pub fn shards_for(&self, home: Origin) -> Vec<ShardId> {
         let origins = self.regions().flat_map(|region| region.origins().map(move |origin| (region, origin)));
-        origins.filter(|(_, origin)| !home.is_past(*origin))
+        origins
+            .filter(|(_, origin)| !home.is_past(*origin))
             .flat_map(|(region, origin)| region.shards_of(origin))
             .collect()
     }
@@ -90,10 +91,15 @@ impl Catalog {
         let previous = region.past.iter().filter(|past| past.origin.region == region.id);
         for mut past in previous.chain(&restore.past).cloned() {
             let Origin { region: region_id, incarnation } = past.origin;
-            let row = self.region(region_id).ok_or_else(|| malformed(format!("region {region_id} does not exist")))?;
+            let row = self
+                .region(region_id)
+                .ok_or_else(|| malformed(format!("region {region_id} does not exist")))?;
             let has_ended = incarnation < row.incarnation || past.origin == region.origin();
             let covers_all_shards = |seqs: &Vec<Seq>| seqs.len() == usize::from(row.shards);
-            if !has_ended || !covers_all_shards(&past.remote_seqs) || !past.node_seqs.values().all(covers_all_shards) {
+            if !has_ended
+                || !covers_all_shards(&past.remote_seqs)
+                || !past.node_seqs.values().all(covers_all_shards)
+            {
                 return Err(malformed(format!(
                     "cannot record the end of incarnation {incarnation} of region {}: the incarnation \
                      must have ended, and the request must give an end position for each of its {} shards",
@@ -137,13 +143,22 @@ impl Catalog {
 
     /// Returns the nodes that may hold the region's data and must be queried before a restore. Excludes the lost nodes
     /// and `new_nodes`, the replacements that know of no voters.
-    pub fn possible_holders(&self, restore: &RestoreRegion, new_nodes: &BTreeSet<NodeId>) -> Vec<Arc<NodeRow>> {
-        let is_candidate = |row: &&Arc<NodeRow>| !restore.lost.contains(&row.id) && !new_nodes.contains(&row.id);
+    pub fn possible_holders(
+        &self,
+        restore: &RestoreRegion,
+        new_nodes: &BTreeSet<NodeId>,
+    ) -> Vec<Arc<NodeRow>> {
+        let is_candidate =
+            |row: &&Arc<NodeRow>| !restore.lost.contains(&row.id) && !new_nodes.contains(&row.id);
         self.nodes().filter(is_candidate).cloned().collect()
     }
 
     /// Checks that the voters have lost their majority, and returns the founders of the new placement.
-    fn check_lost_nodes(&self, region: &RegionRow, restore: &RestoreRegion) -> Result<Vec<NodeId>, CatalogError> {
+    fn check_lost_nodes(
+        &self,
+        region: &RegionRow,
+        restore: &RestoreRegion,
+    ) -> Result<Vec<NodeId>, CatalogError> {
         let lost: BTreeSet<NodeId> = restore.lost.iter().copied().collect();
         let voters: BTreeSet<NodeId> = restore.voters.iter().copied().collect();
         let is_in_region = |id: &NodeId| self.node(*id).is_some_and(|row| row.region == region.id);

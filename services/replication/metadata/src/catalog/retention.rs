@@ -48,10 +48,18 @@ impl Catalog {
             let retention = self.region(region).map(|region| row.settings.retention_in(&region.name));
             let (ms, max_bytes) = retention.unwrap_or_default();
             let trimmed = self.trimmed.get(&stream).map(|before| Cursor::clone(before));
-            return RetentionPolicy { max_age: ms.map(Duration::from_millis), max_bytes, trimmed, deleted: false };
+            return RetentionPolicy {
+                max_age: ms.map(Duration::from_millis),
+                max_bytes,
+                trimmed,
+                deleted: false,
+            };
         }
         match self.deletion(stream) {
-            Some(deletion) => RetentionPolicy { trimmed: Some(self.deletable_before(deletion)), ..RetentionPolicy::default() },
+            Some(deletion) => RetentionPolicy {
+                trimmed: Some(self.deletable_before(deletion)),
+                ..RetentionPolicy::default()
+            },
             None => RetentionPolicy { deleted: self.is_deleted(stream), ..RetentionPolicy::default() },
         }
     }
@@ -77,7 +85,8 @@ impl Catalog {
 
     pub(super) fn record_trim_times(&mut self, mut times: TrimTimes) -> Reply {
         let stream = self.require_user_stream(times.stream)?.id;
-        for (lane, existing) in self.trim_times.get(&stream).into_iter().flat_map(|existing| &existing.lanes) {
+        for (lane, existing) in self.trim_times.get(&stream).into_iter().flat_map(|existing| &existing.lanes)
+        {
             let hlc = times.lanes.entry(*lane).or_insert(*existing);
             *hlc = (*hlc).max(*existing);
         }
@@ -94,7 +103,8 @@ impl Catalog {
             .map_or_else(|| Cursor::start(stream.id), |existing| Cursor::clone(existing));
         for (lane, next) in before.lanes() {
             let origin_region = self.region(lane.origin.region);
-            let is_known = origin_region.is_some_and(|region| region.origins().any(|origin| origin == lane.origin));
+            let is_known =
+                origin_region.is_some_and(|region| region.origins().any(|origin| origin == lane.origin));
             if !is_known || lane.partition.0 >= stream.settings.partitions {
                 return Err(malformed(format!("stream {} has no lane {lane}", stream.name)));
             }

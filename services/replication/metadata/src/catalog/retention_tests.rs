@@ -42,7 +42,10 @@ fn region_retention_overrides_stream_retention() {
     assert_eq!(limits(&catalog, EU), (None, None), "for ever");
     let regional = RegionRetention { retention_ms: Some(1_000), retention_bytes: None };
     catalog.apply(command_at(2, update(with_retention(&[("eu", regional)])))).unwrap();
-    assert_eq!((limits(&catalog, US), limits(&catalog, EU)), ((Some(7_000), Some(10)), (Some(1_000), Some(10))));
+    assert_eq!(
+        (limits(&catalog, US), limits(&catalog, EU)),
+        ((Some(7_000), Some(10)), (Some(1_000), Some(10)))
+    );
     let unlimited = RegionRetention { retention_ms: Some(u64::MAX), retention_bytes: Some(u64::MAX) };
     catalog.apply(command_at(3, update(with_retention(&[("eu", unlimited)])))).unwrap();
     assert_eq!((limits(&catalog, US), limits(&catalog, EU)), ((Some(7_000), Some(10)), (None, None)));
@@ -51,7 +54,11 @@ fn region_retention_overrides_stream_retention() {
         error_code(catalog.apply(command_at(4, update(with_retention(&[("mars", regional)]))))),
         CatalogErrorCode::RegionNotFound
     );
-    assert_eq!(catalog.retention_policy(StreamId(77), US), RetentionPolicy::default(), "not heard of yet is not deleted");
+    assert_eq!(
+        catalog.retention_policy(StreamId(77), US),
+        RetentionPolicy::default(),
+        "not heard of yet is not deleted"
+    );
 }
 
 #[test]
@@ -90,7 +97,8 @@ fn deleted_stream_retains_only_unresolved_events() {
     catalog.apply(command_at(2, Change::DeleteStream(StreamId(1)))).unwrap();
     let settle = |catalog: &mut Catalog, acked_nodes: &[u32], resolved_before: Cursor| {
         let acked_nodes = acked_nodes.iter().copied().map(NodeId).collect();
-        let settle = SettleDeletion { stream: StreamId(1), acked_nodes, resolved_before: Some(resolved_before) };
+        let settle =
+            SettleDeletion { stream: StreamId(1), acked_nodes, resolved_before: Some(resolved_before) };
         catalog.apply(command_at(3, Change::SettleDeletion(settle))).unwrap();
     };
     let next = |catalog: &Catalog, region, partition| {
@@ -103,7 +111,10 @@ fn deleted_stream_retains_only_unresolved_events() {
     assert_eq!((next(&catalog, US, 0), next(&catalog, US, 1)), (u64::MAX, u64::MAX));
     assert_eq!((next(&catalog, EU, 0), next(&catalog, EU, 1)), (30, 0));
     settle(&mut catalog, &[2], cursor(1, &[]));
-    assert_eq!(catalog.retention_policy(StreamId(1), EU), RetentionPolicy { deleted: true, ..RetentionPolicy::default() });
+    assert_eq!(
+        catalog.retention_policy(StreamId(1), EU),
+        RetentionPolicy { deleted: true, ..RetentionPolicy::default() }
+    );
 }
 
 #[test]

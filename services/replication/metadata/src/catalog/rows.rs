@@ -50,8 +50,9 @@ impl RegionRow {
     pub fn recovery_targets(&self, shard: ShardId) -> Vec<(ShardId, Seq)> {
         // This also holds if the region was restored again and the caller does not know yet.
         let earlier = self.past.iter().filter(|past| past.origin.is_past(shard.origin));
-        let target =
-            |past: &PastIncarnation| Some((ShardId { origin: past.origin, ..shard }, past.highest_seq(shard.no.0)?));
+        let target = |past: &PastIncarnation| {
+            Some((ShardId { origin: past.origin, ..shard }, past.highest_seq(shard.no.0)?))
+        };
         earlier.filter_map(target).collect()
     }
 
@@ -164,8 +165,13 @@ impl StreamSettings {
     /// Returns the retention in `region`, as milliseconds and bytes per lane. `None` means unlimited.
     pub fn retention_in(&self, region: &RegionName) -> (Option<u64>, Option<u64>) {
         let regional = self.region_retention.get(region).copied().unwrap_or_default();
-        let bound = |regional: Option<u64>, default: Option<u64>| regional.or(default).filter(|bound| *bound < u64::MAX);
-        (bound(regional.retention_ms, self.retention_ms), bound(regional.retention_bytes, self.retention_bytes))
+        let bound = |regional: Option<u64>, default: Option<u64>| {
+            regional.or(default).filter(|bound| *bound < u64::MAX)
+        };
+        (
+            bound(regional.retention_ms, self.retention_ms),
+            bound(regional.retention_bytes, self.retention_bytes),
+        )
     }
 
     /// Describes how these settings differ from `requested`, such as `partitions 3, not 4`. Empty if they are equal.
@@ -183,7 +189,11 @@ impl StreamSettings {
         compare("labels", format!("{:?}", self.labels), format!("{:?}", requested.labels));
         let regions = |settings: &Self| {
             let actual = settings.region_retention.iter().map(|(region, actual)| {
-                format!("{region}: {} ms, {} bytes", bound(actual.retention_ms), bound(actual.retention_bytes))
+                format!(
+                    "{region}: {} ms, {} bytes",
+                    bound(actual.retention_ms),
+                    bound(actual.retention_bytes)
+                )
             });
             actual.collect::<Vec<_>>().join("; ")
         };

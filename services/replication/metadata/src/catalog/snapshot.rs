@@ -9,12 +9,12 @@ use prost::Message as _;
 use uuid::Uuid;
 
 use super::command::RequestId;
-use super::convert::{reply_from_wire, parse_request_id};
+use super::convert::{parse_request_id, reply_from_wire};
+use super::error::CatalogError;
 use super::fields::parse_cursor;
 use super::quotas::update_partition_count;
-use super::error::CatalogError;
 use super::rows::{Deletion, NodeRow, RegionRow, StreamRow, TenantRow};
-use super::state::{RecordedReply, Catalog, BootstrapInfo};
+use super::state::{BootstrapInfo, Catalog, RecordedReply};
 use super::{access_wire, billing};
 use crate::machine::UnsupportedError;
 
@@ -84,7 +84,8 @@ impl Catalog {
         catalog.access = access_wire::read_snapshot(&mut state).map_err(to_unsupported)?;
         catalog.billing = billing::from_snapshot(state.billing).map_err(to_unsupported)?;
         if !state.cluster_uuid.is_empty() {
-            let cluster = Uuid::parse_str(&state.cluster_uuid).map_err(|_| damaged("invalid cluster UUID"))?;
+            let cluster =
+                Uuid::parse_str(&state.cluster_uuid).map_err(|_| damaged("invalid cluster UUID"))?;
             catalog.bootstrap_info =
                 Some(BootstrapInfo { cluster: ClusterUuid(cluster), at: Timestamp(state.founded_at_ms) });
         }

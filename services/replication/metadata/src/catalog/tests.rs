@@ -91,16 +91,26 @@ fn stream_ids_differ_between_clusters() {
     let (uuid_a, uuid_b) = ("6f71486f-ab92-4814-8514-c13f427dfde7", "00318c3e-bba2-4fca-b528-5c03d70f69da");
     let ids = [first_stream_id(uuid_a, MAX_FEATURE_LEVEL), first_stream_id(uuid_b, MAX_FEATURE_LEVEL)];
     assert_eq!(ids, [695_087_001, 247_166_001]);
-    assert_eq!(first_stream_id(uuid_a, FeatureLevel::MinRegions.number() - 1), 1, "as nodes of earlier releases have it");
+    assert_eq!(
+        first_stream_id(uuid_a, FeatureLevel::MinRegions.number() - 1),
+        1,
+        "as nodes of earlier releases have it"
+    );
 }
 
 #[test]
 fn genesis_must_be_first_and_only_once() {
     let mut catalog = Catalog::default();
-    assert_eq!(error_code(catalog.apply(command_at(1, create_stream_change("a", 1)))), CatalogErrorCode::NotFounded);
+    assert_eq!(
+        error_code(catalog.apply(command_at(1, create_stream_change("a", 1)))),
+        CatalogErrorCode::NotFounded
+    );
     assert_eq!(catalog, Catalog::default(), "a refusal changes nothing");
     catalog.apply(command_at(2, Change::Genesis(genesis()))).unwrap();
-    assert_eq!(error_code(catalog.apply(command_at(3, Change::Genesis(genesis())))), CatalogErrorCode::AlreadyFounded);
+    assert_eq!(
+        error_code(catalog.apply(command_at(3, Change::Genesis(genesis())))),
+        CatalogErrorCode::AlreadyFounded
+    );
     assert_eq!(catalog.cluster(), Some(genesis().cluster));
     assert_eq!(catalog.bootstrapped_at(), Some(Timestamp(2)));
     assert_eq!(catalog.tenant_by_name(&TenantName::default()).unwrap().id, TenantId::DEFAULT);
@@ -135,14 +145,18 @@ fn rejects_invalid_genesis() {
 #[test]
 fn stream_lifecycle_never_reuses_ids() {
     let mut catalog = bootstrapped_catalog();
-    let Ok(Outcome::StreamCreated { stream, created: true }) = catalog.apply(command_at(5, create_stream_change("orders", 4)))
+    let Ok(Outcome::StreamCreated { stream, created: true }) =
+        catalog.apply(command_at(5, create_stream_change("orders", 4)))
     else {
         panic!("not created");
     };
     assert_eq!((stream.id, stream.version, stream.created_at), (StreamId(1), 1, Timestamp(5)));
     let repeated = catalog.apply(command_at(9, create_stream_change("orders", 4))).unwrap();
     assert_eq!(repeated, Outcome::StreamCreated { stream: stream.clone(), created: false });
-    assert_eq!(error_code(catalog.apply(command_at(9, create_stream_change("orders", 5)))), CatalogErrorCode::StreamExists);
+    assert_eq!(
+        error_code(catalog.apply(command_at(9, create_stream_change("orders", 5)))),
+        CatalogErrorCode::StreamExists
+    );
 
     let update = |partitions, expected_version| {
         Change::UpdateStream(UpdateStream {
@@ -151,8 +165,14 @@ fn stream_lifecycle_never_reuses_ids() {
             expected_version,
         })
     };
-    assert_eq!(error_code(catalog.apply(command_at(9, update(3, None)))), CatalogErrorCode::BadPartitionCount);
-    assert_eq!(error_code(catalog.apply(command_at(9, update(8, Some(2))))), CatalogErrorCode::VersionConflict);
+    assert_eq!(
+        error_code(catalog.apply(command_at(9, update(3, None)))),
+        CatalogErrorCode::BadPartitionCount
+    );
+    assert_eq!(
+        error_code(catalog.apply(command_at(9, update(8, Some(2))))),
+        CatalogErrorCode::VersionConflict
+    );
     let Ok(Outcome::StreamUpdated(updated)) = catalog.apply(command_at(9, update(8, Some(1)))) else {
         panic!("not updated");
     };
@@ -170,11 +190,16 @@ fn stream_lifecycle_never_reuses_ids() {
     assert_eq!(restored, catalog);
 
     catalog.apply(command_at(10, Change::DeleteStream(StreamId(1)))).unwrap();
-    assert_eq!(error_code(catalog.apply(command_at(11, Change::DeleteStream(StreamId(1))))), CatalogErrorCode::StreamNotFound);
+    assert_eq!(
+        error_code(catalog.apply(command_at(11, Change::DeleteStream(StreamId(1))))),
+        CatalogErrorCode::StreamNotFound
+    );
     assert!(catalog.is_deleted(StreamId(1)));
     assert!(!catalog.is_deleted(StreamId(2)), "not given yet is not deleted");
     assert!(catalog.stream_by_name(TenantId::DEFAULT, &stream.name).is_none());
-    let Ok(Outcome::StreamCreated { stream, .. }) = catalog.apply(command_at(12, create_stream_change("orders", 1))) else {
+    let Ok(Outcome::StreamCreated { stream, .. }) =
+        catalog.apply(command_at(12, create_stream_change("orders", 1)))
+    else {
         panic!("not created");
     };
     assert_eq!(stream.id, StreamId(2));
@@ -184,7 +209,10 @@ fn stream_lifecycle_never_reuses_ids() {
 fn rejects_invalid_streams() {
     let mut catalog = bootstrapped_catalog();
     for partitions in [0, 1025, u32::MAX] {
-        assert_eq!(error_code(catalog.apply(command_at(1, create_stream_change("a", partitions)))), CatalogErrorCode::BadPartitionCount);
+        assert_eq!(
+            error_code(catalog.apply(command_at(1, create_stream_change("a", partitions)))),
+            CatalogErrorCode::BadPartitionCount
+        );
     }
     let create_with = |settings: StreamSettings, tenant: u32| {
         Change::CreateStream(CreateStream {
@@ -193,7 +221,10 @@ fn rejects_invalid_streams() {
             settings,
         })
     };
-    assert_eq!(error_code(catalog.apply(command_at(1, create_with(settings(1), 7)))), CatalogErrorCode::TenantNotFound);
+    assert_eq!(
+        error_code(catalog.apply(command_at(1, create_with(settings(1), 7)))),
+        CatalogErrorCode::TenantNotFound
+    );
     let labels = |labels: BTreeMap<String, String>| StreamSettings { labels, ..settings(1) };
     for invalid in [
         (0..65).map(|i| (format!("k{i}"), String::new())).collect(),
@@ -201,7 +232,10 @@ fn rejects_invalid_streams() {
         [("k".repeat(64), String::new())].into(),
         [("k".to_owned(), "v".repeat(257))].into(),
     ] {
-        assert_eq!(error_code(catalog.apply(command_at(1, create_with(labels(invalid), 1)))), CatalogErrorCode::Malformed);
+        assert_eq!(
+            error_code(catalog.apply(command_at(1, create_with(labels(invalid), 1)))),
+            CatalogErrorCode::Malformed
+        );
     }
     assert_eq!(catalog, bootstrapped_with_replies_of(&catalog));
 }
@@ -214,7 +248,9 @@ fn bootstrapped_with_replies_of(catalog: &Catalog) -> Catalog {
 #[test]
 fn rejects_deleting_protected_stream() {
     let mut catalog = bootstrapped_catalog();
-    let Ok(Outcome::StreamCreated { stream, .. }) = catalog.apply(command_at(1, create_stream_change("orders", 1))) else {
+    let Ok(Outcome::StreamCreated { stream, .. }) =
+        catalog.apply(command_at(1, create_stream_change("orders", 1)))
+    else {
         panic!()
     };
     let protect = |deletion_protection| {
@@ -226,7 +262,10 @@ fn rejects_deleting_protected_stream() {
     let repeated = catalog.apply(command_at(3, create_stream_change("orders", 1)));
     assert!(matches!(repeated, Ok(Outcome::StreamCreated { created: false, .. })), "{repeated:?}");
     let mut catalog = Catalog::from_bytes(&catalog.to_bytes()).unwrap();
-    assert_eq!(error_code(catalog.apply(command_at(4, Change::DeleteStream(stream.id)))), CatalogErrorCode::StreamProtected);
+    assert_eq!(
+        error_code(catalog.apply(command_at(4, Change::DeleteStream(stream.id)))),
+        CatalogErrorCode::StreamProtected
+    );
     catalog.apply(protect(false)).unwrap();
     catalog.apply(command_at(5, Change::DeleteStream(stream.id))).unwrap();
 }
@@ -255,7 +294,8 @@ fn rejects_node_with_changed_disk_or_region() {
     moved.peer_address = "10.0.0.1:7000".into();
     catalog.apply(command_at(1, Change::RegisterNode(moved.clone()))).unwrap();
     assert_eq!(**catalog.node(NodeId(1)).unwrap(), moved);
-    let register = |catalog: &mut Catalog, node| error_code(catalog.apply(command_at(1, Change::RegisterNode(node))));
+    let register =
+        |catalog: &mut Catalog, node| error_code(catalog.apply(command_at(1, Change::RegisterNode(node))));
     assert_eq!(register(&mut catalog, node(1, 1, 0xEE)), CatalogErrorCode::NodeChanged);
     assert_eq!(register(&mut catalog, node(1, 2, 0xD1)), CatalogErrorCode::NodeChanged);
     assert_eq!(register(&mut catalog, node(3, 1, 0xD1)), CatalogErrorCode::NodeChanged);
@@ -271,7 +311,10 @@ fn rejects_node_with_changed_disk_or_region() {
 fn feature_level_gates_commands_and_needs_upgraded_nodes() {
     const NEXT: u32 = MAX_FEATURE_LEVEL + 1;
     let mut catalog = bootstrapped_catalog();
-    assert_eq!(error_code(catalog.apply(command_at(1, Change::RaiseFeatureLevel(NEXT + 1)))), CatalogErrorCode::FeatureLevel);
+    assert_eq!(
+        error_code(catalog.apply(command_at(1, Change::RaiseFeatureLevel(NEXT + 1)))),
+        CatalogErrorCode::FeatureLevel
+    );
     assert_eq!(
         error_code(catalog.apply(command_at(1, Change::RaiseFeatureLevel(NEXT)))),
         CatalogErrorCode::FeatureLevel,
@@ -287,7 +330,10 @@ fn feature_level_gates_commands_and_needs_upgraded_nodes() {
     let before = catalog.clone();
     let raised = catalog.apply(command_at(1, Change::RaiseFeatureLevel(NEXT)));
     assert_eq!(raised, Ok(Outcome::FeatureLevelRaised(NEXT)));
-    assert_eq!(error_code(catalog.apply(command_at(1, Change::RegisterNode(node(3, 1, 0xD3))))), CatalogErrorCode::FeatureLevel);
+    assert_eq!(
+        error_code(catalog.apply(command_at(1, Change::RegisterNode(node(3, 1, 0xD3))))),
+        CatalogErrorCode::FeatureLevel
+    );
 
     // This build does not support that level, so its state machine must stop.
     let mut old = before;
@@ -297,18 +343,30 @@ fn feature_level_gates_commands_and_needs_upgraded_nodes() {
 
     let mut low_level = bootstrapped_catalog();
     low_level.feature_level = 0;
-    assert_eq!(error_code(low_level.apply(command_at(1, create_stream_change("a", 1)))), CatalogErrorCode::FeatureLevel);
+    assert_eq!(
+        error_code(low_level.apply(command_at(1, create_stream_change("a", 1)))),
+        CatalogErrorCode::FeatureLevel
+    );
     // In a cluster bootstrapped by older builds, nodes can update their addresses but cannot be added or removed.
     low_level.feature_level = 1;
     low_level.apply(command_at(1, Change::RegisterNode(node(1, 1, 0xD1)))).unwrap();
-    assert_eq!(error_code(low_level.apply(command_at(1, Change::RegisterNode(node(3, 1, 0xD3))))), CatalogErrorCode::FeatureLevel);
-    assert_eq!(error_code(low_level.apply(command_at(1, Change::RemoveNode(NodeId(2))))), CatalogErrorCode::FeatureLevel);
+    assert_eq!(
+        error_code(low_level.apply(command_at(1, Change::RegisterNode(node(3, 1, 0xD3))))),
+        CatalogErrorCode::FeatureLevel
+    );
+    assert_eq!(
+        error_code(low_level.apply(command_at(1, Change::RemoveNode(NodeId(2))))),
+        CatalogErrorCode::FeatureLevel
+    );
 }
 
 #[test]
 fn rejects_id_and_disk_of_removed_node() {
     let mut catalog = bootstrapped_catalog();
-    assert_eq!(error_code(catalog.apply(command_at(1, Change::RemoveNode(NodeId(9))))), CatalogErrorCode::NodeNotFound);
+    assert_eq!(
+        error_code(catalog.apply(command_at(1, Change::RemoveNode(NodeId(9))))),
+        CatalogErrorCode::NodeNotFound
+    );
     for repeated in 0..2 {
         let removed = catalog.apply(command_at(repeated, Change::RemoveNode(NodeId(2))));
         assert_eq!(removed, Ok(Outcome::NodeRemoved(NodeId(2))));
@@ -319,7 +377,10 @@ fn rejects_id_and_disk_of_removed_node() {
         let rejected = catalog.apply(command_at(5, Change::RegisterNode(returning)));
         assert_eq!(error_code(rejected), CatalogErrorCode::NodeRemoved);
     }
-    assert_eq!(error_code(catalog.apply(command_at(1, Change::RemoveNode(NodeId(1))))), CatalogErrorCode::LastNode);
+    assert_eq!(
+        error_code(catalog.apply(command_at(1, Change::RemoveNode(NodeId(1))))),
+        CatalogErrorCode::LastNode
+    );
     catalog.apply(command_at(1, Change::RegisterNode(node(3, 1, 0xD3)))).unwrap();
     catalog.apply(command_at(1, Change::RemoveNode(NodeId(1)))).unwrap();
 }
@@ -335,13 +396,20 @@ fn rejects_duplicate_addresses() {
         (client, &new_node.client_address),
         (&new_node.peer_address, peer),
     ] {
-        let conflicting = NodeRow { peer_address: peer.clone(), client_address: client.clone(), ..new_node.clone() };
+        let conflicting =
+            NodeRow { peer_address: peer.clone(), client_address: client.clone(), ..new_node.clone() };
         let before = catalog.clone();
-        assert_eq!(error_code(catalog.apply(command_at(1, Change::RegisterNode(conflicting)))), CatalogErrorCode::AddressTaken);
+        assert_eq!(
+            error_code(catalog.apply(command_at(1, Change::RegisterNode(conflicting)))),
+            CatalogErrorCode::AddressTaken
+        );
         assert_eq!(catalog, before);
     }
     let same_addresses = NodeRow { client_address: new_node.peer_address.clone(), ..new_node.clone() };
-    assert_eq!(error_code(catalog.apply(command_at(1, Change::RegisterNode(same_addresses)))), CatalogErrorCode::Malformed);
+    assert_eq!(
+        error_code(catalog.apply(command_at(1, Change::RegisterNode(same_addresses)))),
+        CatalogErrorCode::Malformed
+    );
     catalog.apply(command_at(1, Change::RegisterNode(new_node))).unwrap();
 }
 
@@ -504,7 +572,11 @@ fn restore_change(incarnation: u16, voters: &[u32], lost: &[u32], recovered: usi
         incarnation: Incarnation(incarnation),
         voters: ids(voters),
         lost: ids(lost),
-        past: vec![PastIncarnation { origin, remote_seqs: vec![Seq(7); recovered], ..PastIncarnation::default() }],
+        past: vec![PastIncarnation {
+            origin,
+            remote_seqs: vec![Seq(7); recovered],
+            ..PastIncarnation::default()
+        }],
     })
 }
 
@@ -545,13 +617,20 @@ fn rejects_repeated_or_unneeded_restore() {
     assert_eq!(rejected(restore_change(1, &[1, 3, 4], &[3], 16)), CatalogErrorCode::RegionHealthy);
     assert_eq!(rejected(restore_change(1, &[], &[3, 4], 16)), CatalogErrorCode::RegionHealthy);
     assert_eq!(rejected(restore_change(2, &[1, 3, 4], &[3, 4], 16)), CatalogErrorCode::VersionConflict);
-    assert_eq!(rejected(restore_change(1, &[1, 3, 4], &[3, 2], 16)), CatalogErrorCode::NodeNotFound, "of another region");
+    assert_eq!(
+        rejected(restore_change(1, &[1, 3, 4], &[3, 2], 16)),
+        CatalogErrorCode::NodeNotFound,
+        "of another region"
+    );
     assert_eq!(rejected(restore_change(1, &[1, 3, 4], &[3, 4], 3)), CatalogErrorCode::Malformed);
     assert_eq!(rejected(restore_change(1, &[1, 3, 4], &[1, 3, 4, 5, 6], 16)), CatalogErrorCode::LastNode);
     let mut restored = catalog.clone();
     restored.apply(command_at(3, restore_change(1, &[1, 3, 4], &[3, 4], 16))).unwrap();
     let after = restored.clone();
-    assert_eq!(error_code(restored.apply(command_at(4, restore_change(1, &[1, 3, 4], &[3, 4], 16)))), CatalogErrorCode::VersionConflict);
+    assert_eq!(
+        error_code(restored.apply(command_at(4, restore_change(1, &[1, 3, 4], &[3, 4], 16)))),
+        CatalogErrorCode::VersionConflict
+    );
     assert_eq!(restored, after, "a refusal changes nothing");
 }
 
@@ -565,7 +644,9 @@ fn records_surviving_data_per_incarnation() {
         node_seqs: node_seqs.iter().map(|(node, seq)| (NodeId(*node), vec![Seq(*seq); 16])).collect(),
     };
     let restored = |catalog: &mut Catalog, incarnation: u16, lost: &[u32], past: Vec<PastIncarnation>| {
-        let Change::RestoreRegion(restore) = restore_change(incarnation, lost, lost, 16) else { unreachable!() };
+        let Change::RestoreRegion(restore) = restore_change(incarnation, lost, lost, 16) else {
+            unreachable!()
+        };
         let command = command_at(9, Change::RestoreRegion(RestoreRegion { past, ..restore }));
         let wire = meridian_wire::v1::CatalogCommand::from(&command);
         assert_eq!(Command::try_from(wire).unwrap(), command);
@@ -593,10 +674,20 @@ fn records_surviving_data_per_incarnation() {
     repeated.apply(command_at(9, Change::RemoveNode(NodeId(1)))).unwrap();
     let row = repeated.region(RegionId(1)).unwrap();
     let remaining = [(shard(us(1)), Seq(5)), (shard(us(2)), Seq(4))];
-    assert_eq!(row.recovery_targets(shard(us(3))), remaining, "what a removed node alone held is waited for no more");
+    assert_eq!(
+        row.recovery_targets(shard(us(3))),
+        remaining,
+        "what a removed node alone held is waited for no more"
+    );
     assert_eq!((row.holders().get(&shard(us(1))), row.holders().len()), (None, 16));
     let mut repeated = catalog.clone();
-    let row = restored(&mut repeated, 2, &[1], vec![past_incarnation(us(1), 7, &[(6, 7)]), past_incarnation(us(2), 4, &[])]).unwrap();
+    let row = restored(
+        &mut repeated,
+        2,
+        &[1],
+        vec![past_incarnation(us(1), 7, &[(6, 7)]), past_incarnation(us(2), 4, &[])],
+    )
+    .unwrap();
     assert_eq!(
         row.recovery_targets(shard(us(3))),
         [(shard(us(1)), Seq(7)), (shard(us(2)), Seq(4))],

@@ -7,11 +7,11 @@ use meridian_types::{Boot, Incarnation, LeaderEpoch, NodeId, Origin, Seq, ShardI
 
 use super::config::{Config, has_elapsed};
 use super::effect::Effect;
-use super::election::{Promise, Eligibility, ElectionRound};
-use super::input::{FenceResponse, FenceOutcome, Heartbeat, Input};
+use super::election::{ElectionRound, Eligibility, Promise};
+use super::input::{FenceOutcome, FenceResponse, Heartbeat, Input};
 use super::liveness::Liveness;
 use super::rank::{Ranking, rank};
-use super::tracker::{ShardContext, StepPlan, ShardTracker};
+use super::tracker::{ShardContext, ShardTracker, StepPlan};
 use crate::placement::{ChangeMembers, Placement, ShardRow};
 
 /// Drives a region's placement while this node leads the placement group. Created on gaining leadership and dropped on
@@ -143,7 +143,8 @@ impl Driver {
     }
 
     fn new_plan(&mut self, now: Timestamp) -> StepPlan {
-        self.proposal_failed_at = self.proposal_failed_at.filter(|at| !has_elapsed(*at, now, self.config.propose_backoff));
+        self.proposal_failed_at =
+            self.proposal_failed_at.filter(|at| !has_elapsed(*at, now, self.config.propose_backoff));
         StepPlan::new(self.proposal_failed_at.is_some())
     }
 
@@ -160,8 +161,11 @@ impl Driver {
             self.begin_epoch(ctx, after, tracker, plan);
             return;
         }
-        let mut round =
-            tracker.round.take().filter(|round| round.epoch == row.latest_epoch).unwrap_or(ElectionRound::new(row.latest_epoch));
+        let mut round = tracker
+            .round
+            .take()
+            .filter(|round| round.epoch == row.latest_epoch)
+            .unwrap_or(ElectionRound::new(row.latest_epoch));
         if let Some(promised) = round.higher_promise {
             self.begin_epoch(ctx, promised, tracker, plan);
             tracker.round = Some(round);
@@ -182,18 +186,34 @@ impl Driver {
             avoided: avoided_node == Some(node),
         };
         if let Some((node, boot)) = round.winner(shard, row, fitness, &self.config, now) {
-            plan.propose(tracker, Some(row), now, ChangeMembers::Elect { shard, epoch: row.latest_epoch, node, boot });
+            plan.propose(
+                tracker,
+                Some(row),
+                now,
+                ChangeMembers::Elect { shard, epoch: row.latest_epoch, node, boot },
+            );
         } else if round.needs_revert(row, |node| self.is_live(state, node, now)) {
             // Revert the replica set change, so that a premature change does not leave the shard leaderless
             // permanently.
             let members = row.previous_members.clone().unwrap_or_default();
-            plan.propose(tracker, Some(row), now, ChangeMembers::ChangeMembers { shard, version: row.version, members });
+            plan.propose(
+                tracker,
+                Some(row),
+                now,
+                ChangeMembers::ChangeMembers { shard, version: row.version, members },
+            );
         }
         tracker.round = Some(round);
     }
 
     /// Proposes an epoch above both `after` and the shard's latest epoch.
-    pub(super) fn begin_epoch(&self, ctx: ShardContext<'_>, after: LeaderEpoch, tracker: &mut ShardTracker, plan: &mut StepPlan) -> bool {
+    pub(super) fn begin_epoch(
+        &self,
+        ctx: ShardContext<'_>,
+        after: LeaderEpoch,
+        tracker: &mut ShardTracker,
+        plan: &mut StepPlan,
+    ) -> bool {
         let ShardContext { shard, row, now, .. } = ctx;
         let epoch = LeaderEpoch(after.max(row.latest_epoch).0.saturating_add(1));
         plan.propose(tracker, Some(row), now, ChangeMembers::BeginEpoch { shard, epoch })
@@ -231,7 +251,8 @@ impl Driver {
             return;
         }
         let nodes = || state.nodes().map(|(id, _)| id);
-        let mut candidates: Vec<NodeId> = nodes().filter(|id| self.can_take_replica(state, *id, now)).collect();
+        let mut candidates: Vec<NodeId> =
+            nodes().filter(|id| self.can_take_replica(state, *id, now)).collect();
         if nodes().all(|id| !state.is_active(id)) {
             // All nodes are draining, which is allowed while nothing is placed. Use them anyway: a shard on a draining
             // node can move later, but an unplaced shard accepts no events.
@@ -255,8 +276,10 @@ impl Driver {
         candidates: &[NodeId],
         now: Timestamp,
     ) -> Option<Vec<NodeId>> {
-        let is_reachable = |node: &NodeId| self.liveness.has_reported(*node) && self.is_live(state, *node, now);
-        let previous = self.previous_incarnation_shard(shard).filter(|previous| self.desired_shards.contains(previous));
+        let is_reachable =
+            |node: &NodeId| self.liveness.has_reported(*node) && self.is_live(state, *node, now);
+        let previous =
+            self.previous_incarnation_shard(shard).filter(|previous| self.desired_shards.contains(previous));
         let preferred: Vec<(NodeId, Seq)> = match previous {
             Some(previous) => {
                 let members = &state.shard(previous)?.members;
@@ -293,7 +316,8 @@ impl Driver {
         now: Timestamp,
     ) -> Option<Vec<(NodeId, Seq)>> {
         let holders = self.config.holders.get(&shard).into_iter().flatten();
-        let holders = holders.map(|(node, seq)| (*node, *seq)).filter(|(node, _)| state.node(*node).is_some());
+        let holders =
+            holders.map(|(node, seq)| (*node, *seq)).filter(|(node, _)| state.node(*node).is_some());
         let (reachable, unreachable): (Vec<_>, Vec<_>) = holders.partition(|(node, _)| is_reachable(node));
         let max_seq = reachable.iter().map(|(_, seq)| *seq).max().unwrap_or_default();
         let in_grace_period = !self.liveness.has_run_for(self.config.holders_wait, now);
@@ -315,10 +339,15 @@ impl ShardTracker {
 /// Counts the shards whose replica set is changing, including those with a pending proposal to start a change.
 fn count_changing_shards(state: &Placement, trackers: &BTreeMap<ShardId, ShardTracker>) -> usize {
     let is_starting_change = |shard: &ShardId| {
-        trackers.get(shard).and_then(|tracker| tracker.proposal.as_ref()).is_some_and(|proposal| proposal.adds_learner)
+        trackers
+            .get(shard)
+            .and_then(|tracker| tracker.proposal.as_ref())
+            .is_some_and(|proposal| proposal.adds_learner)
     };
     state
         .shards()
-        .filter(|(shard, row)| row.learner.is_some() || row.previous_members.is_some() || is_starting_change(shard))
+        .filter(|(shard, row)| {
+            row.learner.is_some() || row.previous_members.is_some() || is_starting_change(shard)
+        })
         .count()
 }

@@ -11,16 +11,10 @@ pub enum Effect {
     /// [`super::Input::ProposalFailed`].
     Propose(Vec<ChangeMembers>),
     /// Ask a node to promise these epochs. Pass its response back as [`super::Input::Fenced`].
-    Fence {
-        node: NodeId,
-        epochs: Vec<(ShardId, LeaderEpoch)>,
-    },
+    Fence { node: NodeId, epochs: Vec<(ShardId, LeaderEpoch)> },
     /// Send election results to a node. No response is expected, because heartbeats show whether the elected node
     /// leads.
-    Announce {
-        node: NodeId,
-        elections: Vec<Election>,
-    },
+    Announce { node: NodeId, elections: Vec<Election> },
 }
 
 /// The result of an election: a shard's leader and replica set.

@@ -62,7 +62,13 @@ pub(super) struct Eligibility {
 
 impl ElectionRound {
     pub fn new(epoch: LeaderEpoch) -> Self {
-        Self { epoch, promises: BTreeMap::new(), attempts: BTreeMap::new(), electable_since: None, higher_promise: None }
+        Self {
+            epoch,
+            promises: BTreeMap::new(),
+            attempts: BTreeMap::new(),
+            electable_since: None,
+            higher_promise: None,
+        }
     }
 
     pub fn record_promise(&mut self, node: NodeId, promise: Promise) {
@@ -112,8 +118,9 @@ impl ElectionRound {
     ) -> Option<(NodeId, Boot)> {
         let is_mirror = config.home.is_some_and(|home| home != shard.origin);
         let is_first_election = is_mirror && row.elected.is_none();
-        let may_win =
-            |promise: &Promise| self.can_win(row, promise) || (is_mirror && self.is_longest_of_all(row, promise));
+        let may_win = |promise: &Promise| {
+            self.can_win(row, promise) || (is_mirror && self.is_longest_of_all(row, promise))
+        };
         let best = row
             .members
             .iter()
@@ -136,11 +143,14 @@ impl ElectionRound {
         let since = *self.electable_since.get_or_insert(now);
         let voters = row.voters();
         let is_pending = |node: &&NodeId| !self.promises.contains_key(*node);
-        let has_longer_log = |node: &&NodeId| self.promises.get(*node).is_some_and(|other| other.end > promise.end);
+        let has_longer_log =
+            |node: &&NodeId| self.promises.get(*node).is_some_and(|other| other.end > promise.end);
         let awaits_live_voter = voters.iter().filter(is_pending).any(|node| eligibility(*node).live);
         let wait = if is_first_election && awaits_live_voter {
             config.first_leader_wait
-        } else if voters.iter().any(|node| has_longer_log(&node)) && voters.iter().any(|node| is_pending(&node)) {
+        } else if voters.iter().any(|node| has_longer_log(&node))
+            && voters.iter().any(|node| is_pending(&node))
+        {
             config.longer_log_wait
         } else if awaits_live_voter && is_mirror {
             // Only mirroring waits for this leader, and the longest log may be the only usable one.
@@ -161,8 +171,10 @@ impl ElectionRound {
             promises.into_iter().any(|(node, promise)| is_live(node) && self.can_win(row, promise))
         };
         let Some(previous) = row.previous_members.clone() else { return false };
-        let reverted = ShardRow { members: previous, previous_members: Some(row.members.clone()), ..row.clone() };
-        let all_responded = row.voters().iter().all(|node| !is_live(*node) || self.promises.contains_key(node));
+        let reverted =
+            ShardRow { members: previous, previous_members: Some(row.members.clone()), ..row.clone() };
+        let all_responded =
+            row.voters().iter().all(|node| !is_live(*node) || self.promises.contains_key(node));
         all_responded && !can_win(row) && can_win(&reverted)
     }
 
@@ -177,7 +189,9 @@ impl ElectionRound {
     fn can_win(&self, row: &ShardRow, candidate: &Promise) -> bool {
         let has_support = |set: &[NodeId]| {
             let behind = set.iter().filter(|node| {
-                self.promises.get(node).is_some_and(|promise| is_intact(promise) && is_behind(promise, candidate))
+                self.promises
+                    .get(node)
+                    .is_some_and(|promise| is_intact(promise) && is_behind(promise, candidate))
             });
             // The replicas that might have a frame that the candidate lacks (longer, damaged or unresponsive) must be
             // fewer than a majority. In an even set, support from half is enough. The supporters have promised, so the

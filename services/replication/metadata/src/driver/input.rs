@@ -72,7 +72,5 @@ pub enum FenceOutcome {
         unsure_from: Option<Seq>,
     },
     /// The replica has promised this epoch, or a higher one, to another election.
-    Rejected {
-        promised: LeaderEpoch,
-    },
+    Rejected { promised: LeaderEpoch },
 }

@@ -8,25 +8,34 @@ use meridian_types::{NodeId, Timestamp};
 use super::config::has_elapsed;
 use super::core::Driver;
 use super::effect::Election;
-use super::tracker::{ShardContext, StepPlan, Announcement, ShardTracker};
+use super::tracker::{Announcement, ShardContext, ShardTracker, StepPlan};
 use crate::placement::{ChangeMembers, ElectedLeader, Placement, majority};
 
 impl Driver {
     /// Takes the next step for a shard that has a leader, one action at a time.
-    pub(super) fn supervise_leader(&self, ctx: ShardContext<'_>, elected: ElectedLeader, tracker: &mut ShardTracker, plan: &mut StepPlan) {
+    pub(super) fn supervise_leader(
+        &self,
+        ctx: ShardContext<'_>,
+        elected: ElectedLeader,
+        tracker: &mut ShardTracker,
+        plan: &mut StepPlan,
+    ) {
         let ShardContext { state, shard, row, now } = ctx;
         tracker.failed_leader = tracker.failed_leader.filter(|(epoch, _)| *epoch >= elected.epoch);
         let report = self
             .liveness
             .leader_report(elected.node, shard)
-            .filter(|report| report.epoch == elected.epoch && self.liveness.boot(elected.node) == elected.boot)
+            .filter(|report| {
+                report.epoch == elected.epoch && self.liveness.boot(elected.node) == elected.boot
+            })
             .copied();
         if !self.is_live(state, elected.node, now) || self.liveness.boot(elected.node) > elected.boot {
             self.begin_epoch(ctx, elected.epoch, tracker, plan);
             return;
         }
         self.announce(ctx, elected, report.is_some(), tracker, plan);
-        let has_alternative = row.members.iter().any(|node| *node != elected.node && self.is_live(state, *node, now));
+        let has_alternative =
+            row.members.iter().any(|node| *node != elected.node && self.is_live(state, *node, now));
         match report {
             Some(_) => {
                 tracker.not_leading_since = None;
@@ -35,7 +44,10 @@ impl Driver {
             None => {
                 let since = *tracker.not_leading_since.get_or_insert(now);
                 let has_reported_since = self.liveness.last_heartbeat(elected.node) > since;
-                if has_alternative && has_reported_since && has_elapsed(since, now, self.takeover_timeout(tracker.takeover_failures)) {
+                if has_alternative
+                    && has_reported_since
+                    && has_elapsed(since, now, self.takeover_timeout(tracker.takeover_failures))
+                {
                     if self.begin_epoch(ctx, elected.epoch, tracker, plan) {
                         tracker.takeover_failures = tracker.takeover_failures.saturating_add(1);
                         tracker.failed_leader = Some((elected.epoch, elected.node));
@@ -77,7 +89,14 @@ impl Driver {
 
     /// Announces an election: to all replicas when it is new, to a node that has returned, and repeatedly to the
     /// elected node until it leads.
-    fn announce(&self, ctx: ShardContext<'_>, elected: ElectedLeader, is_leading: bool, tracker: &mut ShardTracker, plan: &mut StepPlan) {
+    fn announce(
+        &self,
+        ctx: ShardContext<'_>,
+        elected: ElectedLeader,
+        is_leading: bool,
+        tracker: &mut ShardTracker,
+        plan: &mut StepPlan,
+    ) {
         let ShardContext { shard, row, now, .. } = ctx;
         let election = Election {
             shard,
@@ -86,7 +105,8 @@ impl Driver {
             members: row.members.clone(),
             learner: row.learner,
         };
-        let is_new = tracker.announcement.as_ref().is_none_or(|announcement| announcement.election != election);
+        let is_new =
+            tracker.announcement.as_ref().is_none_or(|announcement| announcement.election != election);
         let should_resend = !is_leading
             && tracker.announcement.as_ref().is_some_and(|announcement| {
                 has_elapsed(announcement.sent_at, now, self.config.announce_retry_interval)
@@ -104,18 +124,28 @@ impl Driver {
 
     /// A draining leader steps down if another member can lead. A leader with a full disk steps down only if a majority
     /// has space, because a completely full disk cannot even record a promise.
-    fn must_transfer_leadership(&self, ctx: ShardContext<'_>, elected: ElectedLeader, tracker: &ShardTracker) -> bool {
+    fn must_transfer_leadership(
+        &self,
+        ctx: ShardContext<'_>,
+        elected: ElectedLeader,
+        tracker: &ShardTracker,
+    ) -> bool {
         let ShardContext { state, row, now, .. } = ctx;
         let can_lead =
             |node: &&NodeId| self.is_preferred_leader(state, **node) && self.is_live(state, **node, now);
         let needed = if state.is_active(elected.node) { majority(&row.members) } else { 1 };
         !self.is_preferred_leader(state, elected.node)
             && row.members.iter().filter(can_lead).count() >= needed
-            && tracker.last_transfer_at.is_none_or(|ctx| has_elapsed(ctx, now, self.config.transfer_retry_interval))
+            && tracker
+                .last_transfer_at
+                .is_none_or(|ctx| has_elapsed(ctx, now, self.config.transfer_retry_interval))
     }
 
     /// Doubles with each consecutive failure. Otherwise a shard that no node can lead would use up an epoch per second.
     fn takeover_timeout(&self, failures: u32) -> Duration {
-        self.config.takeover_timeout.saturating_mul(1 << failures.min(16)).min(self.config.max_takeover_timeout)
+        self.config
+            .takeover_timeout
+            .saturating_mul(1 << failures.min(16))
+            .min(self.config.max_takeover_timeout)
     }
 }

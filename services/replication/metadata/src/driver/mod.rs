@@ -23,5 +23,5 @@ mod tracker;
 pub use config::Config;
 pub use core::Driver;
 pub use effect::{Effect, Election};
-pub use input::{FenceResponse, FenceOutcome, Heartbeat, Input, LeaderReport};
+pub use input::{FenceOutcome, FenceResponse, Heartbeat, Input, LeaderReport};
 pub use liveness::Liveness;

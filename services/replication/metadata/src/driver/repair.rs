@@ -8,7 +8,7 @@ use meridian_types::{NodeId, ShardId, Timestamp};
 use super::core::Driver;
 use super::input::LeaderReport;
 use super::rank::{Ranking, rank};
-use super::tracker::{ShardContext, StepPlan, ShardTracker};
+use super::tracker::{ShardContext, ShardTracker, StepPlan};
 use crate::placement::{ChangeMembers, Move, Placement, ShardRow, majority};
 
 /// The next change that a replica set needs.
@@ -25,7 +25,13 @@ enum RepairAction {
 
 impl Driver {
     /// Takes the next repair step. The shard's leader must be leading and its last change must have settled.
-    pub(super) fn repair(&self, ctx: ShardContext<'_>, report: LeaderReport, tracker: &mut ShardTracker, plan: &mut StepPlan) {
+    pub(super) fn repair(
+        &self,
+        ctx: ShardContext<'_>,
+        report: LeaderReport,
+        tracker: &mut ShardTracker,
+        plan: &mut StepPlan,
+    ) {
         let ShardContext { state, shard, row, now } = ctx;
         let action = match row.pending_move {
             // A past shard cannot be moved by hand, because it follows the current shard's replica set.
@@ -77,7 +83,12 @@ impl Driver {
                     return;
                 }
                 let version = row.version;
-                if plan.propose(tracker, Some(row), now, ChangeMembers::SetLearner { shard, version, node: Some(node) }) {
+                if plan.propose(
+                    tracker,
+                    Some(row),
+                    now,
+                    ChangeMembers::SetLearner { shard, version, node: Some(node) },
+                ) {
                     plan.changing_shards += 1;
                     *replica_counts(state, plan).entry(node).or_default() += 1;
                 }
@@ -87,17 +98,34 @@ impl Driver {
 
     /// Proposes a new replica set, unless it or the current set lacks a live majority. The election that follows could
     /// then never finish.
-    fn propose_members(&self, ctx: ShardContext<'_>, members: Vec<NodeId>, tracker: &mut ShardTracker, plan: &mut StepPlan) {
+    fn propose_members(
+        &self,
+        ctx: ShardContext<'_>,
+        members: Vec<NodeId>,
+        tracker: &mut ShardTracker,
+        plan: &mut StepPlan,
+    ) {
         let ShardContext { state, shard, row, now } = ctx;
         let can_elect = |set: &[NodeId]| {
             set.iter().filter(|node| self.is_live(state, **node, now)).count() >= majority(set)
         };
         if can_elect(&members) && can_elect(&row.members) {
-            plan.propose(tracker, Some(row), now, ChangeMembers::ChangeMembers { shard, version: row.version, members });
+            plan.propose(
+                tracker,
+                Some(row),
+                now,
+                ChangeMembers::ChangeMembers { shard, version: row.version, members },
+            );
         }
     }
 
-    fn action_for_move(&self, ctx: ShardContext<'_>, moving: Move, report: LeaderReport, plan: &mut StepPlan) -> RepairAction {
+    fn action_for_move(
+        &self,
+        ctx: ShardContext<'_>,
+        moving: Move,
+        report: LeaderReport,
+        plan: &mut StepPlan,
+    ) -> RepairAction {
         let ShardContext { state, row, now, .. } = ctx;
         let Move { from, to } = moving;
         if !row.members.contains(&from) {
@@ -128,7 +156,8 @@ impl Driver {
         if row.members.len() > target {
             return RepairAction::Remove(self.member_to_remove(ctx, report, plan));
         }
-        let needs_replica = row.members.len() < target || row.members.iter().any(|node| self.must_be_replaced(ctx, *node));
+        let needs_replica =
+            row.members.len() < target || row.members.iter().any(|node| self.must_be_replaced(ctx, *node));
         if needs_replica { RepairAction::Add(None) } else { RepairAction::Nothing }
     }
 
@@ -144,7 +173,13 @@ impl Driver {
 
     /// A past shard's replica set follows that of the current shard, so a leaving node is replaced in the current shard
     /// first.
-    fn action_for_past_shard(&self, ctx: ShardContext<'_>, current: ShardId, report: LeaderReport, target: usize) -> RepairAction {
+    fn action_for_past_shard(
+        &self,
+        ctx: ShardContext<'_>,
+        current: ShardId,
+        report: LeaderReport,
+        target: usize,
+    ) -> RepairAction {
         let ShardContext { state, row, now, .. } = ctx;
         let Some(current) = state.shard(current) else { return RepairAction::Nothing };
         if let Some(node) = self.missing_colocated_replica(ctx, current) {
@@ -171,7 +206,9 @@ impl Driver {
     fn missing_colocated_replica(&self, ctx: ShardContext<'_>, current: &ShardRow) -> Option<NodeId> {
         let ShardContext { state, row, now, .. } = ctx;
         let lacks_replica = |node: &NodeId| {
-            current.members.contains(node) && !row.members.contains(node) && self.can_take_replica(state, *node, now)
+            current.members.contains(node)
+                && !row.members.contains(node)
+                && self.can_take_replica(state, *node, now)
         };
         // Keep a learner that is already suitable.
         let preferred = [row.learner, current.elected.map(|elected| elected.node)];
@@ -182,12 +219,19 @@ impl Driver {
     /// Returns the members that may be removed from an oversized past shard, best choice first. Excludes members of the
     /// current shard. Also excludes nodes known to hold more than a majority has now, unless they are draining and long
     /// dead: data committed by the ended incarnation may be on a single node.
-    fn removable_past_members(&self, ctx: ShardContext<'_>, current: &ShardRow, report: LeaderReport) -> Vec<NodeId> {
+    fn removable_past_members(
+        &self,
+        ctx: ShardContext<'_>,
+        current: &ShardRow,
+        report: LeaderReport,
+    ) -> Vec<NodeId> {
         let ShardContext { state, shard, row, now } = ctx;
-        let held_seq = |node: &NodeId| self.config.holders.get(&shard).and_then(|held_seq| held_seq.get(node)).copied();
+        let held_seq =
+            |node: &NodeId| self.config.holders.get(&shard).and_then(|held_seq| held_seq.get(node)).copied();
         let removable = |node: &&NodeId| {
             let is_dead = self.liveness.is_dead_for(**node, self.config.grace, now);
-            let is_replicated = report.settled && held_seq(node).is_none_or(|held_seq| held_seq <= report.durable);
+            let is_replicated =
+                report.settled && held_seq(node).is_none_or(|held_seq| held_seq <= report.durable);
             let is_abandoned = is_dead && !state.is_active(**node);
             !current.members.contains(node)
                 && (is_abandoned || (is_replicated && (is_dead || self.is_live(state, **node, now))))
@@ -207,7 +251,8 @@ impl Driver {
         let load = replica_counts(state, plan);
         let key = |node: &NodeId| {
             let live = self.is_live(state, *node, now);
-            let is_leader = self.liveness.leader_report(*node, shard).is_some_and(|other| other.epoch == report.epoch);
+            let is_leader =
+                self.liveness.leader_report(*node, shard).is_some_and(|other| other.epoch == report.epoch);
             let is_moving = row.pending_move.is_some_and(|moving| moving.from == *node);
             (
                 state.is_active(*node),

@@ -103,6 +103,8 @@ impl StepPlan {
             out.push(Effect::Propose(self.changes));
         }
         out.extend(self.fences.into_iter().map(|(node, epochs)| Effect::Fence { node, epochs }));
-        out.extend(self.announcements.into_iter().map(|(node, elections)| Effect::Announce { node, elections }));
+        out.extend(
+            self.announcements.into_iter().map(|(node, elections)| Effect::Announce { node, elections }),
+        );
     }
 }

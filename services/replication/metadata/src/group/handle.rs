@@ -15,7 +15,7 @@ use super::StartError;
 use super::propose::{BootstrapError, ProposeError};
 use super::session::Shared;
 use super::stray::StrayMessage;
-use crate::catalog::{self, Catalog, Change, Command, CatalogErrorCode, Reply};
+use crate::catalog::{self, Catalog, CatalogErrorCode, Change, Command, Reply};
 use crate::machine::StateMachine;
 use crate::placement::{self, Placement};
 
@@ -235,7 +235,8 @@ impl GroupHandle<Catalog> {
         match self.propose(command, timeout).await? {
             Ok(_) => Ok(()),
             Err(error)
-                if error.code == CatalogErrorCode::AlreadyFounded && self.state().cluster() == Some(cluster) =>
+                if error.code == CatalogErrorCode::AlreadyFounded
+                    && self.state().cluster() == Some(cluster) =>
             {
                 Ok(())
             }
@@ -250,7 +251,11 @@ impl GroupHandle<Placement> {
     ///
     /// # Errors
     /// [`BootstrapError`].
-    pub async fn bootstrap(&self, bootstrap: placement::Bootstrap, timeout: Duration) -> Result<(), BootstrapError> {
+    pub async fn bootstrap(
+        &self,
+        bootstrap: placement::Bootstrap,
+        timeout: Duration,
+    ) -> Result<(), BootstrapError> {
         if self.state().region_info().is_some() {
             return Ok(());
         }

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use super::handle::GroupHandle;
 use super::session::Shared;
 use crate::machine::StateMachine;
-use crate::members::{MemberState, VoterPolicy, LeaderView, MembershipStep, DesiredMember, next_step};
+use crate::members::{DesiredMember, LeaderView, MemberState, MembershipStep, VoterPolicy, next_step};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A membership change that times out continues in the background, and the next poll sees its progress.
@@ -35,7 +35,9 @@ impl<M: StateMachine> GroupHandle<M> {
             let desired = desired();
             let Some(step) = next_step(rule, &desired, &view) else { continue };
             let address = match &step {
-                MembershipStep::AddLearner(node) => desired.get(node).map(|row| row.address.clone()).unwrap_or_default(),
+                MembershipStep::AddLearner(node) => {
+                    desired.get(node).map(|row| row.address.clone()).unwrap_or_default()
+                }
                 _ => String::new(),
             };
             tracing::info!(group = M::GROUP, %step, "changing Raft membership");
@@ -68,13 +70,17 @@ impl<M: StateMachine> GroupHandle<M> {
                 return MemberState::Unreachable;
             }
             let matched_index = matched.get(id).and_then(Option::as_ref).map_or(0, |log_id| log_id.index);
-            let is_caught_up = matched_index + MAX_CAUGHT_UP_LAG >= metrics.last_log_index.unwrap_or(0) && matched_index > 0;
+            let is_caught_up =
+                matched_index + MAX_CAUGHT_UP_LAG >= metrics.last_log_index.unwrap_or(0) && matched_index > 0;
             if is_caught_up { MemberState::CaughtUp } else { MemberState::Lagging }
         };
         let to_node_id = |id: u64| u32::try_from(id).ok().map(NodeId);
         Some(LeaderView {
             voters: membership.voter_ids().filter_map(to_node_id).collect(),
-            members: membership.nodes().filter_map(|(id, _)| Some((to_node_id(*id)?, member_state(id)))).collect(),
+            members: membership
+                .nodes()
+                .filter_map(|(id, _)| Some((to_node_id(*id)?, member_state(id))))
+                .collect(),
             is_joint: membership.get_joint_config().len() > 1,
         })
     }
@@ -89,8 +95,12 @@ impl<M: StateMachine> Shared<M> {
             MembershipStep::AddLearner(node) => {
                 ChangeMembers::AddNodes(BTreeMap::from([(to_raft_id(node), BasicNode { addr: address })]))
             }
-            MembershipStep::SetVoters(voters) => ChangeMembers::ReplaceAllVoters(voters.into_iter().map(to_raft_id).collect()),
-            MembershipStep::RemoveLearner(node) => ChangeMembers::RemoveNodes(BTreeSet::from([to_raft_id(node)])),
+            MembershipStep::SetVoters(voters) => {
+                ChangeMembers::ReplaceAllVoters(voters.into_iter().map(to_raft_id).collect())
+            }
+            MembershipStep::RemoveLearner(node) => {
+                ChangeMembers::RemoveNodes(BTreeSet::from([to_raft_id(node)]))
+            }
         };
         // `false`: removed voters are not retained as learners.
         match timeout(CHANGE_TIMEOUT, raft.change_membership(change, false)).await {

@@ -6,15 +6,15 @@
 
 mod config;
 mod handle;
-mod membership;
 mod lease;
+mod membership;
 mod network;
 mod peers;
+mod propagation;
 mod propose;
+mod quorum_status;
 mod server;
 mod session;
-mod propagation;
-mod quorum_status;
 mod stray;
 #[cfg(test)]
 mod tests;
@@ -26,11 +26,11 @@ use tokio::runtime::Runtime;
 
 pub use config::{Config, FatalHandler, abort};
 pub use handle::{CatalogHandle, GroupHandle, PlacementHandle, Role, Status};
-pub use membership::DesiredMembersFn;
 pub use lease::StaleStateError;
+pub use membership::DesiredMembersFn;
 pub use peers::{ConnectError, PeerChannels};
 pub use propose::{BootstrapError, ProposeError};
-pub use server::{RaftServer, RaftRouter};
+pub use server::{RaftRouter, RaftServer};
 pub use stray::StrayMessage;
 
 use crate::catalog::Catalog;

@@ -20,8 +20,8 @@ use tonic::{Code, Response, Status};
 use super::peers::Peers;
 use crate::machine::StateMachine;
 use crate::raft::{
-    InvalidMessageError, Snapshot, TypeConfig, Vote, entry_to_wire, log_id_from_wire, log_id_to_wire, meta_to_wire,
-    vote_from_wire, vote_to_wire,
+    InvalidMessageError, Snapshot, TypeConfig, Vote, entry_to_wire, log_id_from_wire, log_id_to_wire,
+    meta_to_wire, vote_from_wire, vote_to_wire,
 };
 
 const SNAPSHOT_CHUNK_BYTES: usize = 512 * 1024;
@@ -92,7 +92,8 @@ impl<M: StateMachine> Peer<M> {
             leadership_transfer: rpc.leadership_transfer,
             pre_vote,
         };
-        let response = self.call_with_timeout(RPCTypes::Vote, option.soft_ttl(), client.vote(request)).await?;
+        let response =
+            self.call_with_timeout(RPCTypes::Vote, option.soft_ttl(), client.vote(request)).await?;
         let vote = vote_from_wire(response.vote.as_ref()).map_err(invalid_response)?;
         let last = response.last_log_id.as_ref().map(log_id_from_wire);
         Ok(VoteResponse::new(vote, last, response.granted))
@@ -117,7 +118,8 @@ impl<M: StateMachine> RaftNetworkV2<TypeConfig> for Peer<M> {
             leader_commit: rpc.leader_commit.as_ref().map(log_id_to_wire),
         };
         let timeout = option.soft_ttl().max(self.append_timeout);
-        let response = self.call_with_timeout(RPCTypes::AppendEntries, timeout, client.append(request)).await?;
+        let response =
+            self.call_with_timeout(RPCTypes::AppendEntries, timeout, client.append(request)).await?;
         match response.result.ok_or_else(|| invalid_response(InvalidMessageError("the response is empty")))? {
             AppendResult::Success(_) => Ok(AppendEntriesResponse::Success),
             AppendResult::Partial(matched) => {
@@ -163,9 +165,9 @@ impl<M: StateMachine> RaftNetworkV2<TypeConfig> for Peer<M> {
             length: data.len() as u64,
             crc32c: crc32c::crc32c(&data),
         };
-        let data_chunks = (0..data.len())
-            .step_by(SNAPSHOT_CHUNK_BYTES)
-            .map(move |offset| Chunk::Data(data.slice(offset..data.len().min(offset + SNAPSHOT_CHUNK_BYTES))));
+        let data_chunks = (0..data.len()).step_by(SNAPSHOT_CHUNK_BYTES).map(move |offset| {
+            Chunk::Data(data.slice(offset..data.len().min(offset + SNAPSHOT_CHUNK_BYTES)))
+        });
         let chunks = std::iter::once(Chunk::Begin(begin))
             .chain(data_chunks)
             .map(|chunk| v1::RaftSnapshotChunk { chunk: Some(chunk) });
@@ -178,8 +180,8 @@ impl<M: StateMachine> RaftNetworkV2<TypeConfig> for Peer<M> {
             response = send => response?,
             closed = cancel => return Err(StreamingError::Closed(closed)),
         };
-        let vote =
-            vote_from_wire(response.vote.as_ref()).map_err(|error| StreamingError::from(invalid_response(error)))?;
+        let vote = vote_from_wire(response.vote.as_ref())
+            .map_err(|error| StreamingError::from(invalid_response(error)))?;
         Ok(SnapshotResponse::new(vote))
     }
 }

@@ -54,7 +54,12 @@ pub(super) struct Peers<M> {
 }
 
 impl<M: StateMachine> Peers<M> {
-    pub(super) fn new(local: NodeIdentity, generation: u16, channels: Arc<dyn PeerChannels>, store: Store<M>) -> Self {
+    pub(super) fn new(
+        local: NodeIdentity,
+        generation: u16,
+        channels: Arc<dyn PeerChannels>,
+        store: Store<M>,
+    ) -> Self {
         Self { local, generation, channels, store, stray: watch::Sender::new(None) }
     }
 
@@ -162,9 +167,9 @@ impl<M: StateMachine> Peers<M> {
         };
         match self.cluster() {
             Some(local_cluster) if local_cluster == cluster => Ok(from),
-            Some(local_cluster) => {
-                reject(format!("node {from} belongs to cluster {cluster}, but this is cluster {local_cluster}"))
-            }
+            Some(local_cluster) => reject(format!(
+                "node {from} belongs to cluster {cluster}, but this is cluster {local_cluster}"
+            )),
             None => match self.store.bind(cluster) {
                 Ok(()) => Ok(from),
                 Err(error) => reject(error.to_string()),

@@ -26,47 +26,34 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 pub enum ProposeError {
     /// Raft is stopped on this node.
     #[error("the {group} group is stopped on this node")]
-    Stopped {
-        group: &'static str,
-    },
+    Stopped { group: &'static str },
     /// No leader accepted the request, so it had no effect.
     #[error(
         "the {group} group has no reachable leader after {waited:?} ({last_error}); a majority of its voters \
          must be running and able to reach each other. Nothing was changed"
     )]
-    NoLeader {
-        group: &'static str,
-        waited: Duration,
-        last_error: String,
-    },
+    NoLeader { group: &'static str, waited: Duration, last_error: String },
     /// A leader may have accepted the command, so it may still be applied.
     #[error(
         "the {group} group did not respond within {waited:?} ({last_error}); the change may still have been \
          applied: retry with the same request id, or check the current state"
     )]
-    OutcomeUnknown {
-        group: &'static str,
-        waited: Duration,
-        last_error: String,
-    },
+    OutcomeUnknown { group: &'static str, waited: Duration, last_error: String },
     /// This build does not know the command.
     #[error(transparent)]
     Unsupported(#[from] UnsupportedError),
     /// The command is too large for the log.
     #[error("the command has {bytes} bytes; the maximum is {max_bytes}")]
-    TooLarge {
-        bytes: usize,
-        max_bytes: usize,
-    },
+    TooLarge { bytes: usize, max_bytes: usize },
 }
 
 impl From<ProposeError> for ApiError {
     fn from(error: ProposeError) -> Self {
         let reason = match &error {
             ProposeError::Unsupported(_) | ProposeError::TooLarge { .. } => Reason::InvalidArgument,
-            ProposeError::Stopped { .. } | ProposeError::NoLeader { .. } | ProposeError::OutcomeUnknown { .. } => {
-                Reason::CatalogUnavailable
-            }
+            ProposeError::Stopped { .. }
+            | ProposeError::NoLeader { .. }
+            | ProposeError::OutcomeUnknown { .. } => Reason::CatalogUnavailable,
         };
         let message = error.to_string();
         match reason {
@@ -122,7 +109,11 @@ type LeaderResponse = (u64, Bytes);
 
 impl<M: StateMachine> Shared<M> {
     /// Proposes a command and waits until the local state includes it. Returns the command's log index and the reply.
-    pub(super) async fn propose(&self, command: Bytes, timeout: Duration) -> Result<LeaderResponse, ProposeError> {
+    pub(super) async fn propose(
+        &self,
+        command: Bytes,
+        timeout: Duration,
+    ) -> Result<LeaderResponse, ProposeError> {
         M::check(&command)?;
         let max_bytes = M::max_command_bytes(&command);
         if command.len() > max_bytes {
@@ -197,7 +188,12 @@ impl<M: StateMachine> Shared<M> {
         }
     }
 
-    async fn handle_locally(&self, raft: &GroupRaft<M>, request: Request, deadline: Instant) -> Attempt<LeaderResponse> {
+    async fn handle_locally(
+        &self,
+        raft: &GroupRaft<M>,
+        request: Request,
+        deadline: Instant,
+    ) -> Attempt<LeaderResponse> {
         match request {
             Request::Command(command) => self.propose_locally(raft, command, deadline).await,
             Request::Barrier => match self.local_read_index(raft, deadline).await {

@@ -38,7 +38,10 @@ impl<M: StateMachine> Shared<M> {
         };
         let to_node_id = |id: &u64| u32::try_from(*id).ok().map(NodeId);
         let sets = metrics.membership_config.get_joint_config().iter();
-        QuorumStatus { voter_sets: sets.map(|ids| ids.iter().filter_map(to_node_id).collect()).collect(), leader }
+        QuorumStatus {
+            voter_sets: sets.map(|ids| ids.iter().filter_map(to_node_id).collect()).collect(),
+            leader,
+        }
     }
 }
 
@@ -113,7 +116,11 @@ impl<M: StateMachine> GroupHandle<M> {
             });
             let (local, remote) = tokio::join!(local, join_all(remote));
             let reports = remote.into_iter().chain([local]);
-            reports.flat_map(|(reporter, reachable): (_, Vec<_>)| reachable.into_iter().map(move |node| (node, reporter))).collect()
+            reports
+                .flat_map(|(reporter, reachable): (_, Vec<_>)| {
+                    reachable.into_iter().map(move |node| (node, reporter))
+                })
+                .collect()
         });
         task.await.unwrap_or_default()
     }

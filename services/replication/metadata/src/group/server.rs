@@ -20,14 +20,14 @@ use tonic::{Extensions, Request, Response, Status, Streaming};
 use super::handle::GroupHandle;
 use super::peers::MAX_MESSAGE_BYTES;
 use super::propose::Attempt;
-use super::session::{GroupRaft, Shared};
 use super::quorum_status::PROBE_TIMEOUT;
+use super::session::{GroupRaft, Shared};
 use crate::catalog::Catalog;
 use crate::machine::StateMachine;
 use crate::placement::Placement;
 use crate::raft::{
-    InvalidMessageError, Snapshot, entry_from_wire, log_id_from_wire, log_id_to_wire, meta_from_wire, vote_from_wire,
-    vote_to_wire,
+    InvalidMessageError, Snapshot, entry_from_wire, log_id_from_wire, log_id_to_wire, meta_from_wire,
+    vote_from_wire, vote_to_wire,
 };
 
 /// Limited because an incoming snapshot is buffered in memory until it is complete.
@@ -74,7 +74,10 @@ fn raft_error(error: impl std::fmt::Display) -> Status {
 }
 
 /// Validates the caller's header and returns the running Raft instance.
-fn admit<M: StateMachine>(shared: &Shared<M>, header: Option<&v1::RaftHeader>) -> Result<GroupRaft<M>, Status> {
+fn admit<M: StateMachine>(
+    shared: &Shared<M>,
+    header: Option<&v1::RaftHeader>,
+) -> Result<GroupRaft<M>, Status> {
     let raft = shared.raft().ok_or_else(stopped_error::<M>)?;
     shared.peers.check_header(header)?;
     Ok(raft)
@@ -161,9 +164,13 @@ impl<M: StateMachine> RaftServer<M> {
                 )
             })?;
             let snapshot = receive_snapshot(&mut chunks, &begin).await?;
-            let meta =
-                meta_from_wire(begin.meta.ok_or(InvalidMessageError("the snapshot has no position")).map_err(invalid_argument)?)
-                    .map_err(invalid_argument)?;
+            let meta = meta_from_wire(
+                begin
+                    .meta
+                    .ok_or(InvalidMessageError("the snapshot has no position"))
+                    .map_err(invalid_argument)?,
+            )
+            .map_err(invalid_argument)?;
             let vote = vote_from_wire(begin.vote.as_ref()).map_err(invalid_argument)?;
             let snapshot = Snapshot { meta, snapshot: snapshot.into() };
             let response = raft.install_full_snapshot(vote, snapshot).await.map_err(raft_error)?;
@@ -372,12 +379,16 @@ async fn receive_snapshot(
             return Err(invalid_argument(InvalidMessageError("a snapshot chunk has no data")));
         };
         if (bytes.len() + data.len()) as u64 > begin.length {
-            return Err(invalid_argument(InvalidMessageError("the snapshot is longer than its declared size")));
+            return Err(invalid_argument(InvalidMessageError(
+                "the snapshot is longer than its declared size",
+            )));
         }
         bytes.extend_from_slice(&data);
     }
     if bytes.len() as u64 != begin.length || crc32c::crc32c(&bytes) != begin.crc32c {
-        return Err(invalid_argument(InvalidMessageError("the snapshot was truncated or corrupted in transit")));
+        return Err(invalid_argument(InvalidMessageError(
+            "the snapshot was truncated or corrupted in transit",
+        )));
     }
     Ok(bytes)
 }

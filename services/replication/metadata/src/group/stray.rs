@@ -18,10 +18,16 @@ pub struct StrayMessage {
 impl StrayMessage {
     /// Whether the sender belongs to an earlier bootstrap of `cluster` than the local node's, which was at
     /// `bootstrapped_at`.
-    pub fn is_from_earlier_bootstrap(&self, cluster: ClusterUuid, bootstrapped_at: Timestamp, local_node: NodeId) -> bool {
+    pub fn is_from_earlier_bootstrap(
+        &self,
+        cluster: ClusterUuid,
+        bootstrapped_at: Timestamp,
+        local_node: NodeId,
+    ) -> bool {
         // A node id never changes its disk within one bootstrap, so a sender that knows this node by another disk is
         // from a different one.
-        self.cluster == cluster && self.bootstrapped_at.map_or(self.to == local_node, |sender_time| sender_time < bootstrapped_at)
+        self.cluster == cluster
+            && self.bootstrapped_at.map_or(self.to == local_node, |sender_time| sender_time < bootstrapped_at)
     }
 }
 

@@ -96,7 +96,11 @@ impl fmt::Display for MembershipStep {
 }
 
 /// Returns the next membership change, or `None` if none is needed or possible now.
-pub fn next_step(policy: VoterPolicy, desired: &BTreeMap<NodeId, DesiredMember>, view: &LeaderView) -> Option<MembershipStep> {
+pub fn next_step(
+    policy: VoterPolicy,
+    desired: &BTreeMap<NodeId, DesiredMember>,
+    view: &LeaderView,
+) -> Option<MembershipStep> {
     // The state machine has no nodes yet.
     if desired.is_empty() {
         return None;
@@ -119,7 +123,11 @@ pub fn next_step(policy: VoterPolicy, desired: &BTreeMap<NodeId, DesiredMember>,
 /// Returns the current voters that are still desired, plus as many caught-up nodes as the policy allows. Nodes are
 /// added only if the count becomes odd, since an even set tolerates no more failures, and if no region out of three or
 /// more gains half of the votes.
-fn desired_voters(policy: VoterPolicy, desired: &BTreeMap<NodeId, DesiredMember>, view: &LeaderView) -> BTreeSet<NodeId> {
+fn desired_voters(
+    policy: VoterPolicy,
+    desired: &BTreeMap<NodeId, DesiredMember>,
+    view: &LeaderView,
+) -> BTreeSet<NodeId> {
     let regions: BTreeSet<RegionId> = desired.values().map(|node| node.region).collect();
     let max_per_region = policy.voters_per_region(regions.len());
     let retained: BTreeSet<NodeId> =
@@ -138,7 +146,9 @@ fn desired_voters(policy: VoterPolicy, desired: &BTreeMap<NodeId, DesiredMember>
     // Add from the regions with the fewest voters first.
     while let Some(index) = (0..candidates.len())
         .filter(|index| region_counts.get(&candidates[*index].1).copied().unwrap_or(0) < max_per_region)
-        .min_by_key(|index| (region_counts.get(&candidates[*index].1).copied().unwrap_or(0), candidates[*index].0))
+        .min_by_key(|index| {
+            (region_counts.get(&candidates[*index].1).copied().unwrap_or(0), candidates[*index].0)
+        })
     {
         let (node, region) = candidates.remove(index);
         set.insert(node);

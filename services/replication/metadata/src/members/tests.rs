@@ -17,8 +17,14 @@ fn node_set(nodes: &[u32]) -> BTreeSet<NodeId> {
 }
 
 fn leader_view(voters: &[u32], caught_up: &[u32], lagging: &[u32], unreachable: &[u32]) -> LeaderView {
-    let with_state = |nodes: &[u32], member_state| nodes.iter().map(move |&id| (NodeId(id), member_state)).collect::<Vec<_>>();
-    let members = [with_state(caught_up, MemberState::CaughtUp), with_state(lagging, MemberState::Lagging), with_state(unreachable, MemberState::Unreachable)];
+    let with_state = |nodes: &[u32], member_state| {
+        nodes.iter().map(move |&id| (NodeId(id), member_state)).collect::<Vec<_>>()
+    };
+    let members = [
+        with_state(caught_up, MemberState::CaughtUp),
+        with_state(lagging, MemberState::Lagging),
+        with_state(unreachable, MemberState::Unreachable),
+    ];
     LeaderView { voters: node_set(voters), members: members.into_iter().flatten().collect(), is_joint: false }
 }
 
@@ -37,7 +43,11 @@ fn fourth_node_stays_learner() {
         let learner_lagging = leader_view(&[1, 2, 3], &[1, 2, 3], &[4], &[]);
         assert_eq!(next_step(policy, &four, &learner_lagging), None);
         let learner_caught_up = leader_view(&[1, 2, 3], &[1, 2, 3, 4], &[], &[]);
-        assert_eq!(next_step(policy, &four, &learner_caught_up), None, "a fourth voter would let no more of them fail");
+        assert_eq!(
+            next_step(policy, &four, &learner_caught_up),
+            None,
+            "a fourth voter would let no more of them fail"
+        );
     }
 }
 
@@ -45,12 +55,21 @@ fn fourth_node_stays_learner() {
 fn replaces_removed_voter_with_caught_up_learner() {
     let without_one = desired_members(&[(2, 1), (3, 1), (4, 1)]);
     let learner_caught_up = leader_view(&[1, 2, 3], &[1, 2, 3, 4], &[], &[]);
-    assert_eq!(next_step(VoterPolicy::Placement, &without_one, &learner_caught_up), Some(MembershipStep::SetVoters(node_set(&[2, 3, 4]))));
+    assert_eq!(
+        next_step(VoterPolicy::Placement, &without_one, &learner_caught_up),
+        Some(MembershipStep::SetVoters(node_set(&[2, 3, 4])))
+    );
     let dead = leader_view(&[1, 2, 3], &[2, 3, 4], &[], &[1]);
-    assert_eq!(next_step(VoterPolicy::Placement, &without_one, &dead), Some(MembershipStep::SetVoters(node_set(&[2, 3, 4]))));
+    assert_eq!(
+        next_step(VoterPolicy::Placement, &without_one, &dead),
+        Some(MembershipStep::SetVoters(node_set(&[2, 3, 4])))
+    );
     // The change does not wait for a lagging learner.
     let lagging = leader_view(&[1, 2, 3], &[1, 2, 3], &[4], &[]);
-    assert_eq!(next_step(VoterPolicy::Placement, &without_one, &lagging), Some(MembershipStep::SetVoters(node_set(&[2, 3]))));
+    assert_eq!(
+        next_step(VoterPolicy::Placement, &without_one, &lagging),
+        Some(MembershipStep::SetVoters(node_set(&[2, 3])))
+    );
     let done = leader_view(&[2, 3, 4], &[2, 3, 4], &[], &[]);
     assert_eq!(next_step(VoterPolicy::Placement, &without_one, &done), None);
 }
@@ -62,25 +81,45 @@ fn new_voter_set_needs_reachable_majority() {
     let half_reachable = leader_view(&[1, 2, 3], &[1, 3], &[], &[2]);
     assert_eq!(next_step(VoterPolicy::Placement, &remaining, &half_reachable), None);
     let returned = leader_view(&[1, 2, 3], &[1, 3], &[2], &[]);
-    assert_eq!(next_step(VoterPolicy::Placement, &remaining, &returned), Some(MembershipStep::SetVoters(node_set(&[2, 3]))));
+    assert_eq!(
+        next_step(VoterPolicy::Placement, &remaining, &returned),
+        Some(MembershipStep::SetVoters(node_set(&[2, 3])))
+    );
 }
 
 #[test]
 fn grows_voters_to_three_then_five() {
     let three = desired_members(US_OF_THREE);
     let one_caught_up = leader_view(&[1], &[1, 2], &[3], &[]);
-    assert_eq!(next_step(VoterPolicy::Placement, &three, &one_caught_up), None, "two voters are worse than one");
+    assert_eq!(
+        next_step(VoterPolicy::Placement, &three, &one_caught_up),
+        None,
+        "two voters are worse than one"
+    );
     let both_caught_up = leader_view(&[1], &[1, 2, 3], &[], &[]);
-    assert_eq!(next_step(VoterPolicy::Placement, &three, &both_caught_up), Some(MembershipStep::SetVoters(node_set(&[1, 2, 3]))));
+    assert_eq!(
+        next_step(VoterPolicy::Placement, &three, &both_caught_up),
+        Some(MembershipStep::SetVoters(node_set(&[1, 2, 3])))
+    );
     let seven = desired_with(US_OF_THREE, &[(4, 1), (5, 1), (6, 1), (7, 1)]);
     let all_caught_up = leader_view(&[1, 2, 3], &[1, 2, 3, 4, 5, 6, 7], &[], &[]);
-    assert_eq!(next_step(VoterPolicy::Placement, &seven, &all_caught_up), Some(MembershipStep::SetVoters(node_set(&[1, 2, 3, 4, 5]))));
+    assert_eq!(
+        next_step(VoterPolicy::Placement, &seven, &all_caught_up),
+        Some(MembershipStep::SetVoters(node_set(&[1, 2, 3, 4, 5])))
+    );
     assert_eq!(next_step(VoterPolicy::Catalog, &seven, &all_caught_up), None, "three of a region");
     let founders = leader_view(&[1, 2, 3, 4, 5, 6, 7], &[1, 2, 3, 4, 5, 6, 7], &[], &[]);
-    assert_eq!(next_step(VoterPolicy::Placement, &seven, &founders), None, "founders vote until they are removed");
+    assert_eq!(
+        next_step(VoterPolicy::Placement, &seven, &founders),
+        None,
+        "founders vote until they are removed"
+    );
     // Two founders grow to three voters.
     let two = leader_view(&[1, 2], &[1, 2, 3], &[], &[]);
-    assert_eq!(next_step(VoterPolicy::Placement, &three, &two), Some(MembershipStep::SetVoters(node_set(&[1, 2, 3]))));
+    assert_eq!(
+        next_step(VoterPolicy::Placement, &three, &two),
+        Some(MembershipStep::SetVoters(node_set(&[1, 2, 3])))
+    );
 }
 
 #[test]
@@ -90,11 +129,17 @@ fn no_region_gains_half_of_catalog_votes() {
     let all_caught_up = leader_view(&[1, 2, 3], &[1, 2, 3, 4, 5], &[], &[]);
     assert_eq!(next_step(VoterPolicy::Catalog, &more_us, &all_caught_up), None, "us alone would decide");
     let extra = desired_with(three_regions, &[(4, 1), (5, 2)]);
-    assert_eq!(next_step(VoterPolicy::Catalog, &extra, &all_caught_up), Some(MembershipStep::SetVoters(node_set(&[1, 2, 3, 4, 5]))));
+    assert_eq!(
+        next_step(VoterPolicy::Catalog, &extra, &all_caught_up),
+        Some(MembershipStep::SetVoters(node_set(&[1, 2, 3, 4, 5])))
+    );
     // In a cluster that was bootstrapped unbalanced, a change that makes it no worse is allowed.
     let unbalanced = desired_members(&[(1, 1), (2, 1), (3, 2), (4, 3), (5, 3)]);
     let remaining = leader_view(&[1, 2, 3, 4], &[1, 2, 3, 4, 5], &[], &[]);
-    assert_eq!(next_step(VoterPolicy::Catalog, &unbalanced, &remaining), Some(MembershipStep::SetVoters(node_set(&[1, 2, 3, 4, 5]))));
+    assert_eq!(
+        next_step(VoterPolicy::Catalog, &unbalanced, &remaining),
+        Some(MembershipStep::SetVoters(node_set(&[1, 2, 3, 4, 5])))
+    );
     // With five regions, each has one voter.
     let five = desired_members(&[(1, 1), (2, 2), (3, 3), (4, 4), (5, 5), (6, 1), (7, 2)]);
     let learner_caught_up = leader_view(&[1, 2, 3, 4, 5], &[1, 2, 3, 4, 5, 6, 7], &[], &[]);
@@ -102,7 +147,10 @@ fn no_region_gains_half_of_catalog_votes() {
     // With two regions the tie is broken, so that the cluster can survive losing one of them.
     let two = desired_members(&[(1, 1), (2, 2), (3, 1)]);
     let tie = leader_view(&[1, 2], &[1, 2, 3], &[], &[]);
-    assert_eq!(next_step(VoterPolicy::Catalog, &two, &tie), Some(MembershipStep::SetVoters(node_set(&[1, 2, 3]))));
+    assert_eq!(
+        next_step(VoterPolicy::Catalog, &two, &tie),
+        Some(MembershipStep::SetVoters(node_set(&[1, 2, 3])))
+    );
 }
 
 #[test]
@@ -112,7 +160,10 @@ fn finishes_joint_change_first_and_removes_learners_last() {
     let four = desired_with(US_OF_THREE, &[(4, 1)]);
     assert_eq!(next_step(VoterPolicy::Placement, &four, &joint), Some(MembershipStep::FinishJoint));
     let obsolete_learner = leader_view(&[1, 2, 3], &[1, 2, 3], &[], &[4]);
-    assert_eq!(next_step(VoterPolicy::Placement, &desired_members(US_OF_THREE), &obsolete_learner), Some(MembershipStep::RemoveLearner(NodeId(4))));
+    assert_eq!(
+        next_step(VoterPolicy::Placement, &desired_members(US_OF_THREE), &obsolete_learner),
+        Some(MembershipStep::RemoveLearner(NodeId(4)))
+    );
 }
 
 /// A random change to the cluster. Each resulting step must be committable by the live nodes.

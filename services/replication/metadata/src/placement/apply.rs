@@ -36,7 +36,9 @@ impl Placement {
             ChangeMembers::BeginEpoch { shard, epoch } => self.begin_epoch(shard, epoch),
             ChangeMembers::Elect { shard, epoch, node, boot } => self.elect(shard, epoch, node, boot),
             ChangeMembers::SetLearner { shard, version, node } => self.set_learner(shard, version, node),
-            ChangeMembers::ChangeMembers { shard, version, members } => self.change_members(shard, version, members),
+            ChangeMembers::ChangeMembers { shard, version, members } => {
+                self.change_members(shard, version, members)
+            }
             ChangeMembers::Settle { shard, epoch } => self.settle(shard, epoch),
             ChangeMembers::Move { shard, from, to } => self.begin_move(shard, from, to),
             ChangeMembers::CancelMove { shard } => self.cancel_move(shard),

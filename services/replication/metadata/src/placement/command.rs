@@ -19,17 +19,11 @@ pub enum ChangeMembers {
     /// Adds a node, or updates a known node's addresses.
     Join(Join),
     /// Moves all replicas off a node.
-    Drain {
-        node: NodeId,
-    },
+    Drain { node: NodeId },
     /// Lets a node take replicas again.
-    Undrain {
-        node: NodeId,
-    },
+    Undrain { node: NodeId },
     /// Removes a drained node. Its id and disk are rejected permanently.
-    Remove {
-        node: NodeId,
-    },
+    Remove { node: NodeId },
     /// Sets the replication factor. Replica sets adjust one node at a time.
     SetReplication {
         /// At least 1, and at most the number of active nodes.
@@ -87,9 +81,7 @@ pub enum ChangeMembers {
         to: NodeId,
     },
     /// Cancels a [`ChangeMembers::Move`].
-    CancelMove {
-        shard: ShardId,
-    },
+    CancelMove { shard: ShardId },
     /// Records a skipped transaction, or updates its record.
     PutSkip(Skip),
     /// Removes the record of a skipped transaction.

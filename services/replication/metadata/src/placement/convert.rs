@@ -5,7 +5,7 @@ use meridian_wire::v1;
 use meridian_wire::v1::placement_change::Change as Wire;
 use uuid::Uuid;
 
-use super::command::{ChangeMembers, Command, Bootstrap, Join};
+use super::command::{Bootstrap, ChangeMembers, Command, Join};
 use super::reply::{PlacementError, PlacementErrorCode, Reply, malformed};
 
 pub(super) fn parse_uuid(field: &str, text: &str) -> Result<Uuid, PlacementError> {
@@ -49,9 +49,10 @@ impl From<&ChangeMembers> for v1::PlacementChange {
             ChangeMembers::SetReplication { replicas } => {
                 Wire::SetReplication(v1::PlacementSetReplication { replicas: u32::from(*replicas) })
             }
-            ChangeMembers::CreateShard { shard, members } => {
-                Wire::Create(v1::PlacementCreate { shard: Some((*shard).into()), members: nodes_to_wire(members) })
-            }
+            ChangeMembers::CreateShard { shard, members } => Wire::Create(v1::PlacementCreate {
+                shard: Some((*shard).into()),
+                members: nodes_to_wire(members),
+            }),
             ChangeMembers::BeginEpoch { shard, epoch } => {
                 Wire::Begin(v1::PlacementBegin { shard: Some((*shard).into()), epoch: epoch.0 })
             }
@@ -66,11 +67,13 @@ impl From<&ChangeMembers> for v1::PlacementChange {
                 version: version.0,
                 node: node.map(|node| node.0),
             }),
-            ChangeMembers::ChangeMembers { shard, version, members } => Wire::ChangeSet(v1::PlacementChangeSet {
-                shard: Some((*shard).into()),
-                version: version.0,
-                members: nodes_to_wire(members),
-            }),
+            ChangeMembers::ChangeMembers { shard, version, members } => {
+                Wire::ChangeSet(v1::PlacementChangeSet {
+                    shard: Some((*shard).into()),
+                    version: version.0,
+                    members: nodes_to_wire(members),
+                })
+            }
             ChangeMembers::Settle { shard, epoch } => {
                 Wire::Settle(v1::PlacementSettle { shard: Some((*shard).into()), epoch: epoch.0 })
             }
@@ -97,11 +100,16 @@ impl TryFrom<v1::PlacementChange> for ChangeMembers {
             Wire::Drain(drain) => Self::Drain { node: NodeId(drain.node) },
             Wire::Undrain(undrain) => Self::Undrain { node: NodeId(undrain.node) },
             Wire::Remove(remove) => Self::Remove { node: NodeId(remove.node) },
-            Wire::SetReplication(set) => Self::SetReplication { replicas: narrow_int("replicas", set.replicas)? },
-            Wire::Create(create) => {
-                Self::CreateShard { shard: shard_from_wire_ref(create.shard)?, members: nodes_from_wire(create.members) }
+            Wire::SetReplication(set) => {
+                Self::SetReplication { replicas: narrow_int("replicas", set.replicas)? }
             }
-            Wire::Begin(begin) => Self::BeginEpoch { shard: shard_from_wire_ref(begin.shard)?, epoch: LeaderEpoch(begin.epoch) },
+            Wire::Create(create) => Self::CreateShard {
+                shard: shard_from_wire_ref(create.shard)?,
+                members: nodes_from_wire(create.members),
+            },
+            Wire::Begin(begin) => {
+                Self::BeginEpoch { shard: shard_from_wire_ref(begin.shard)?, epoch: LeaderEpoch(begin.epoch) }
+            }
             Wire::Elect(elect) => Self::Elect {
                 shard: shard_from_wire_ref(elect.shard)?,
                 epoch: LeaderEpoch(elect.epoch),
@@ -121,9 +129,11 @@ impl TryFrom<v1::PlacementChange> for ChangeMembers {
             Wire::Settle(settle) => {
                 Self::Settle { shard: shard_from_wire_ref(settle.shard)?, epoch: LeaderEpoch(settle.epoch) }
             }
-            Wire::Move(moved) => {
-                Self::Move { shard: shard_from_wire_ref(moved.shard)?, from: NodeId(moved.from), to: NodeId(moved.to) }
-            }
+            Wire::Move(moved) => Self::Move {
+                shard: shard_from_wire_ref(moved.shard)?,
+                from: NodeId(moved.from),
+                to: NodeId(moved.to),
+            },
             Wire::CancelMove(cancel) => Self::CancelMove { shard: shard_from_wire_ref(cancel.shard)? },
             Wire::PutSkip(skip) => Self::PutSkip(skip.try_into()?),
             Wire::ForgetSkip(skip) => Self::RemoveSkip(skip.try_into()?),

@@ -4,7 +4,7 @@ use meridian_types::{Boot, DiskUuid, LeaderEpoch, NodeId, SetVersion, ShardId};
 use meridian_wire::v1;
 use meridian_wire::v1::placement_node::State as WireState;
 
-use super::convert::{nodes_from_wire, nodes_to_wire, shard_from_wire_ref, parse_uuid};
+use super::convert::{nodes_from_wire, nodes_to_wire, parse_uuid, shard_from_wire_ref};
 use super::reply::{PlacementError, malformed};
 use super::rows::{ElectedLeader, Move, NodeRow, NodeState, ShardRow};
 

@@ -29,8 +29,9 @@ pub fn reply_from_bytes(bytes: &[u8]) -> Result<Reply, UnsupportedError> {
 }
 
 fn decode(command: &[u8]) -> Result<v1::PlacementCommand, UnsupportedError> {
-    let command = v1::PlacementCommand::decode(command)
-        .map_err(|e| UnsupportedError(format!("cannot decode a placement command: {e}; upgrade this node")))?;
+    let command = v1::PlacementCommand::decode(command).map_err(|e| {
+        UnsupportedError(format!("cannot decode a placement command: {e}; upgrade this node"))
+    })?;
     if command.changes.iter().any(|change| change.change.is_none()) {
         // A change from a newer build decodes as `None`. Skipping it would make the replicas diverge.
         return Err(UnsupportedError("unknown placement change; upgrade this node".into()));

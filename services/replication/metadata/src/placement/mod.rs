@@ -19,8 +19,8 @@ mod state;
 #[cfg(test)]
 mod tests;
 
-pub use command::{ChangeMembers, Command, Bootstrap, Join};
+pub use command::{Bootstrap, ChangeMembers, Command, Join};
 pub use machine::reply_from_bytes;
 pub use reply::{Outcome, PlacementError, PlacementErrorCode, Reply};
-pub use rows::{ElectedLeader, RegionInfo, Move, NodeRow, NodeState, ShardRow, Skip, majority};
+pub use rows::{ElectedLeader, Move, NodeRow, NodeState, RegionInfo, ShardRow, Skip, majority};
 pub use state::Placement;

@@ -7,7 +7,7 @@ use meridian_types::{NodeId, counted, there_are};
 use super::apply::node_not_found;
 use super::command::{Bootstrap, Join};
 use super::reply::{Outcome, PlacementError, PlacementErrorCode as Code, malformed, reject};
-use super::rows::{RegionInfo, NodeRow, NodeState};
+use super::rows::{NodeRow, NodeState, RegionInfo};
 use super::state::Placement;
 
 /// Long enough for a scheme, a DNS name and a port.
@@ -93,7 +93,8 @@ impl Placement {
         if self.require_node(node)?.state == NodeState::Draining {
             return Ok(());
         }
-        let other_active = self.nodes().filter(|(id, row)| *id != node && row.state == NodeState::Active).count();
+        let other_active =
+            self.nodes().filter(|(id, row)| *id != node && row.state == NodeState::Active).count();
         let replication = self.replication();
         let hosted_shards = || self.shards.iter().filter(|(_, row)| row.members.contains(&node));
         let stuck = hosted_shards().filter(|(_, row)| row.members.len().min(replication) > other_active);

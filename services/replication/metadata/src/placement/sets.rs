@@ -8,7 +8,12 @@ use super::rows::{Move, NodeState, ShardRow};
 use super::state::Placement;
 
 impl Placement {
-    pub(super) fn set_learner(&mut self, shard: ShardId, version: SetVersion, node: Option<NodeId>) -> Outcome {
+    pub(super) fn set_learner(
+        &mut self,
+        shard: ShardId,
+        version: SetVersion,
+        node: Option<NodeId>,
+    ) -> Outcome {
         let row = self.require_shard(shard)?;
         check_version(shard, row, version)?;
         if let Some(node) = node {
@@ -40,7 +45,8 @@ impl Placement {
             ));
         }
         let added: Vec<NodeId> = members.iter().filter(|node| !row.members.contains(node)).copied().collect();
-        let removed: Vec<NodeId> = row.members.iter().filter(|node| !members.contains(node)).copied().collect();
+        let removed: Vec<NodeId> =
+            row.members.iter().filter(|node| !members.contains(node)).copied().collect();
         if added.len() + removed.len() != 1 {
             return Err(reject(
                 Code::BadSet,
@@ -150,7 +156,10 @@ impl Placement {
 }
 
 /// Sorts a replica set, and rejects it if it is empty or has duplicates.
-pub(super) fn sorted_members(shard: ShardId, mut members: Vec<NodeId>) -> Result<Vec<NodeId>, PlacementError> {
+pub(super) fn sorted_members(
+    shard: ShardId,
+    mut members: Vec<NodeId>,
+) -> Result<Vec<NodeId>, PlacementError> {
     let listed_count = members.len();
     members.sort_unstable();
     members.dedup();

@@ -57,14 +57,21 @@ impl Placement {
             None
         } else {
             Some(RegionInfo {
-                cluster: ClusterUuid(parse_uuid("cluster uuid", &state.cluster_uuid).map_err(to_unsupported)?),
+                cluster: ClusterUuid(
+                    parse_uuid("cluster uuid", &state.cluster_uuid).map_err(to_unsupported)?,
+                ),
                 region: RegionId(narrow_int("region", state.region).map_err(to_unsupported)?),
                 replication: narrow_int("replication", state.replication).map_err(to_unsupported)?,
             })
         };
         Ok(Self {
             region_info: info,
-            nodes: state.nodes.into_iter().map(node_from_wire).collect::<Result<_, _>>().map_err(to_unsupported)?,
+            nodes: state
+                .nodes
+                .into_iter()
+                .map(node_from_wire)
+                .collect::<Result<_, _>>()
+                .map_err(to_unsupported)?,
             removed_nodes: state.removed_nodes.into_iter().map(NodeId).collect(),
             removed_disks: state
                 .removed_disks

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use meridian_types::{ClusterUuid, DiskUuid, Lane, NodeId, Offset, ShardId};
 
-use super::rows::{RegionInfo, NodeRow, NodeState, ShardRow, Skip};
+use super::rows::{NodeRow, NodeState, RegionInfo, ShardRow, Skip};
 
 /// The placement of a region. It is small, with one row per node and one per shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -110,15 +110,27 @@ fn node_id_is_permanently_bound_to_disk() {
     let moved = Join { peer_address: "10.0.0.9:1".into(), ..join(4) };
     state.apply_change(ChangeMembers::Join(moved.clone())).unwrap();
     assert_eq!(state.node(NodeId(4)).unwrap().peer_address, moved.peer_address);
-    assert_eq!(assert_rejected(&mut state, ChangeMembers::Join(Join { disk: disk(9), ..join(4) })), PlacementErrorCode::UsedId);
-    assert_eq!(assert_rejected(&mut state, ChangeMembers::Join(Join { disk: disk(1), ..join(5) })), PlacementErrorCode::UsedDisk);
+    assert_eq!(
+        assert_rejected(&mut state, ChangeMembers::Join(Join { disk: disk(9), ..join(4) })),
+        PlacementErrorCode::UsedId
+    );
+    assert_eq!(
+        assert_rejected(&mut state, ChangeMembers::Join(Join { disk: disk(1), ..join(5) })),
+        PlacementErrorCode::UsedDisk
+    );
     state.apply_change(drain(4)).unwrap();
     state.apply_change(ChangeMembers::Join(join(4))).unwrap();
     assert!(!state.is_active(NodeId(4)), "a restart does not end a drain");
     state.apply_change(remove(4)).unwrap();
     state.apply_change(remove(4)).unwrap();
-    assert_eq!(assert_rejected(&mut state, ChangeMembers::Join(Join { disk: disk(9), ..join(4) })), PlacementErrorCode::UsedId);
-    assert_eq!(assert_rejected(&mut state, ChangeMembers::Join(Join { disk: disk(4), ..join(5) })), PlacementErrorCode::UsedDisk);
+    assert_eq!(
+        assert_rejected(&mut state, ChangeMembers::Join(Join { disk: disk(9), ..join(4) })),
+        PlacementErrorCode::UsedId
+    );
+    assert_eq!(
+        assert_rejected(&mut state, ChangeMembers::Join(Join { disk: disk(4), ..join(5) })),
+        PlacementErrorCode::UsedDisk
+    );
 }
 
 #[test]
@@ -149,7 +161,11 @@ fn rejects_removing_assigned_node() {
     state.apply_change(elect(1, 2, 1)).unwrap();
     state.apply_change(settle(1)).unwrap();
     state.apply_change(change_members(2, &[2, 3, 4])).unwrap();
-    assert_eq!(assert_rejected(&mut state, remove(1)), PlacementErrorCode::InUse, "elections may still need it");
+    assert_eq!(
+        assert_rejected(&mut state, remove(1)),
+        PlacementErrorCode::InUse,
+        "elections may still need it"
+    );
     state.apply_change(elect(2, 2, 1)).unwrap();
     state.apply_change(settle(2)).unwrap();
     state.apply_change(remove(1)).unwrap();
@@ -201,12 +217,22 @@ fn set_changes_by_one_node_and_starts_new_epoch() {
     assert_eq!(assert_rejected(&mut state, change_members(1, &[1, 2, 4])), PlacementErrorCode::BadSet);
     assert_eq!(assert_rejected(&mut state, change_members(1, &[1, 2, 3])), PlacementErrorCode::BadSet);
     assert_eq!(assert_rejected(&mut state, change_members(1, &[])), PlacementErrorCode::BadSet);
-    assert_eq!(assert_rejected(&mut state, change_members(2, &[1, 2, 3, 4])), PlacementErrorCode::VersionConflict);
+    assert_eq!(
+        assert_rejected(&mut state, change_members(2, &[1, 2, 3, 4])),
+        PlacementErrorCode::VersionConflict
+    );
     state.apply_change(change_members(1, &[1, 2, 3, 4])).unwrap();
     let updated = row(&state);
-    assert_eq!((updated.version, updated.latest_epoch, updated.change_epoch), (SetVersion(2), LeaderEpoch(6), LeaderEpoch(6)));
+    assert_eq!(
+        (updated.version, updated.latest_epoch, updated.change_epoch),
+        (SetVersion(2), LeaderEpoch(6), LeaderEpoch(6))
+    );
     assert_eq!((updated.learner, updated.previous_members), (None, Some(ids(&[1, 2, 3]))));
-    assert_eq!(assert_rejected(&mut state, change_members(2, &[1, 2, 4])), PlacementErrorCode::Busy, "not settled");
+    assert_eq!(
+        assert_rejected(&mut state, change_members(2, &[1, 2, 4])),
+        PlacementErrorCode::Busy,
+        "not settled"
+    );
     assert_eq!(assert_rejected(&mut state, settle(6)), PlacementErrorCode::StaleEpoch, "nobody leads");
     state.apply_change(elect(6, 4, 1)).unwrap();
     assert_eq!(
@@ -228,7 +254,10 @@ fn reverts_leaderless_change_and_keeps_both_sets() {
     assert_eq!(assert_rejected(&mut state, change_members(2, &[1])), PlacementErrorCode::Busy);
     state.apply_change(change_members(2, &[1, 2, 3])).unwrap();
     let updated = row(&state);
-    assert_eq!((updated.version, updated.latest_epoch, updated.change_epoch), (SetVersion(3), LeaderEpoch(7), LeaderEpoch(7)));
+    assert_eq!(
+        (updated.version, updated.latest_epoch, updated.change_epoch),
+        (SetVersion(3), LeaderEpoch(7), LeaderEpoch(7))
+    );
     assert_eq!((updated.members, updated.previous_members), (ids(&[1, 2, 3]), Some(ids(&[1, 2]))));
     state.apply_change(elect(7, 3, 1)).unwrap();
     state.apply_change(settle(7)).unwrap();
@@ -274,7 +303,10 @@ fn applies_batch_changes_independently() {
     let mut state = placement_with_shard();
     let reply = state.apply(Command { changes: vec![begin(1), begin(1), elect(1, 9, 1), elect(1, 2, 1)] });
     let codes: Vec<_> = reply.iter().map(|outcome| outcome.as_ref().err().map(|e| e.code)).collect();
-    assert_eq!(codes, [None, Some(PlacementErrorCode::StaleEpoch), Some(PlacementErrorCode::NotMember), None]);
+    assert_eq!(
+        codes,
+        [None, Some(PlacementErrorCode::StaleEpoch), Some(PlacementErrorCode::NotMember), None]
+    );
 }
 
 #[test]
@@ -389,7 +421,8 @@ fn replication_factor_is_bounded_by_active_nodes() {
         assert_eq!(state.replication(), usize::from(replicas));
     }
     let before = state.clone();
-    let error_code = |replicas| before.clone().apply_change(ChangeMembers::SetReplication { replicas }).unwrap_err().code;
+    let error_code =
+        |replicas| before.clone().apply_change(ChangeMembers::SetReplication { replicas }).unwrap_err().code;
     assert_eq!((error_code(0), error_code(6)), (PlacementErrorCode::Malformed, PlacementErrorCode::NoRoom));
     state.apply_change(ChangeMembers::SetReplication { replicas: 6 }).unwrap_err();
     assert_eq!(state, before, "a refusal changes nothing");
@@ -416,7 +449,8 @@ fn skip_only_advances_and_survives_snapshot() {
     assert_eq!(state.skips().collect::<Vec<_>>(), [&later]);
     assert_eq!(state.skipped_before(lane), Offset(12));
     assert_eq!(state.skipped_before(Lane { partition: Partition(1), ..lane }), Offset::ZERO);
-    StateMachine::apply(&mut state, &Command { changes: vec![ChangeMembers::RemoveSkip(skip)] }.to_bytes()).unwrap();
+    StateMachine::apply(&mut state, &Command { changes: vec![ChangeMembers::RemoveSkip(skip)] }.to_bytes())
+        .unwrap();
     let state = Placement::from_bytes(&state.to_bytes()).unwrap();
     assert_eq!(state, Placement { has_skipped: true, ..placement_with_shard() });
 }

@@ -90,8 +90,9 @@ pub(crate) fn meta_to_wire(meta: &SnapshotMeta) -> v1::RaftSnapshotMeta {
 
 pub(crate) fn meta_from_wire(wire: v1::RaftSnapshotMeta) -> Result<SnapshotMeta, InvalidMessageError> {
     let stored = wire.membership.ok_or(InvalidMessageError("the snapshot has no membership"))?;
-    let membership =
-        membership_from_wire(stored.membership.ok_or(InvalidMessageError("the snapshot has no membership"))?)?;
+    let membership = membership_from_wire(
+        stored.membership.ok_or(InvalidMessageError("the snapshot has no membership"))?,
+    )?;
     Ok(SnapshotMeta {
         last_log_id: wire.last_log_id.as_ref().map(log_id_from_wire),
         last_membership: StoredMembership::new(stored.log_id.as_ref().map(log_id_from_wire), membership),

@@ -6,8 +6,10 @@ use std::collections::BTreeMap;
 use meridian_types::{NodeId, Seq, ShardId, counted};
 
 use crate::catalog::Catalog;
-use crate::members::{MemberState, LeaderView};
-use crate::placement::{ChangeMembers, Join, NodeState, Outcome, Placement, PlacementError, PlacementErrorCode};
+use crate::members::{LeaderView, MemberState};
+use crate::placement::{
+    ChangeMembers, Join, NodeState, Outcome, Placement, PlacementError, PlacementErrorCode,
+};
 
 /// The changes needed for the catalog and a placement to agree on nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -45,12 +47,15 @@ pub fn required_node_changes(catalog: &Catalog, placement: &Placement, view: &Le
             }));
         }
     }
-    changes.leaves = replaced_nodes(catalog, placement).filter_map(|node| next_removal_step(placement, node)).collect();
+    changes.leaves =
+        replaced_nodes(catalog, placement).filter_map(|node| next_removal_step(placement, node)).collect();
     // Replacing a node gives up its data only while the node is unreachable.
     let is_reachable = |node| view.members.get(&node).is_some_and(|state| *state != MemberState::Unreachable);
     let holders = || catalog.region(info.region).map(|region| region.holders()).unwrap_or_default();
     changes.leaves.retain(|change| match *change {
-        ChangeMembers::Remove { node } if is_reachable(node) => check_removal(&holders(), placement, node).is_ok(),
+        ChangeMembers::Remove { node } if is_reachable(node) => {
+            check_removal(&holders(), placement, node).is_ok()
+        }
         _ => true,
     });
     changes
@@ -127,21 +132,40 @@ mod tests {
         apply(&mut catalog, catalog::Change::Genesis(genesis(&[1, 2])));
         let mut placement = Placement::default();
         let mut view = LeaderView::default();
-        assert_eq!(required_node_changes(&catalog, &placement, &view), NodeChanges::default(), "the region is not founded");
-        let bootstrap =
-            Bootstrap { cluster: CLUSTER, region: RegionId(1), replication: 3, nodes: vec![join(&node_row(1, 1))] };
+        assert_eq!(
+            required_node_changes(&catalog, &placement, &view),
+            NodeChanges::default(),
+            "the region is not founded"
+        );
+        let bootstrap = Bootstrap {
+            cluster: CLUSTER,
+            region: RegionId(1),
+            replication: 3,
+            nodes: vec![join(&node_row(1, 1))],
+        };
         placement.apply_change(ChangeMembers::Bootstrap(bootstrap)).unwrap();
-        assert_eq!(required_node_changes(&catalog, &placement, &view), NodeChanges::default(), "node 2 is another region's");
+        assert_eq!(
+            required_node_changes(&catalog, &placement, &view),
+            NodeChanges::default(),
+            "node 2 is another region's"
+        );
 
         let mut third = node_row(3, 1);
         apply(&mut catalog, catalog::Change::RegisterNode(third.clone()));
         for state in [MemberState::Unreachable, MemberState::Lagging] {
             view.members = BTreeMap::from([(NodeId(3), state)]);
-            assert_eq!(required_node_changes(&catalog, &placement, &view), NodeChanges::default(), "{state:?}");
+            assert_eq!(
+                required_node_changes(&catalog, &placement, &view),
+                NodeChanges::default(),
+                "{state:?}"
+            );
         }
         view.members = BTreeMap::from([(NodeId(3), MemberState::CaughtUp)]);
         let changes = required_node_changes(&catalog, &placement, &view);
-        assert_eq!(changes, NodeChanges { joins: vec![ChangeMembers::Join(join(&third))], ..NodeChanges::default() });
+        assert_eq!(
+            changes,
+            NodeChanges { joins: vec![ChangeMembers::Join(join(&third))], ..NodeChanges::default() }
+        );
         placement.apply_change(changes.joins[0].clone()).unwrap();
         assert_eq!(required_node_changes(&catalog, &placement, &view), NodeChanges::default());
 
@@ -149,12 +173,19 @@ mod tests {
         third.client_address = "http://127.0.0.1:1".to_owned();
         apply(&mut catalog, catalog::Change::RegisterNode(third.clone()));
         let changes = required_node_changes(&catalog, &placement, &LeaderView::default());
-        assert_eq!(changes.joins, [ChangeMembers::Join(join(&third))], "where it is counts, also while it is silent");
+        assert_eq!(
+            changes.joins,
+            [ChangeMembers::Join(join(&third))],
+            "where it is counts, also while it is silent"
+        );
         placement.apply_change(changes.joins[0].clone()).unwrap();
         assert_eq!(placement.node(NodeId(3)).unwrap().state, NodeState::Draining, "it drains all the same");
 
         placement.apply_change(ChangeMembers::Remove { node: NodeId(3) }).unwrap();
-        assert_eq!(required_node_changes(&catalog, &placement, &view), NodeChanges { removed: vec![NodeId(3)], ..NodeChanges::default() });
+        assert_eq!(
+            required_node_changes(&catalog, &placement, &view),
+            NodeChanges { removed: vec![NodeId(3)], ..NodeChanges::default() }
+        );
         apply(&mut catalog, catalog::Change::RemoveNode(NodeId(3)));
         assert_eq!(required_node_changes(&catalog, &placement, &view), NodeChanges::default());
     }
@@ -174,7 +205,10 @@ mod tests {
         let bootstrap = Bootstrap { cluster: CLUSTER, region: RegionId(1), replication: 1, nodes };
         placement.apply_change(ChangeMembers::Bootstrap(bootstrap)).unwrap();
         apply(&mut catalog, catalog::Change::RegisterNode(new.clone()));
-        let view = LeaderView { members: BTreeMap::from([(NodeId(4), MemberState::Lagging)]), ..LeaderView::default() };
+        let view = LeaderView {
+            members: BTreeMap::from([(NodeId(4), MemberState::Lagging)]),
+            ..LeaderView::default()
+        };
         assert_eq!(
             required_node_changes(&catalog, &placement, &view),
             NodeChanges::default(),
@@ -191,7 +225,11 @@ mod tests {
         with_replica.apply_change(ChangeMembers::Undrain { node: NodeId(3) }).unwrap();
         with_replica.apply_change(ChangeMembers::CreateShard { shard, members: vec![NodeId(3)] }).unwrap();
         with_replica.apply_change(ChangeMembers::Drain { node: NodeId(3) }).unwrap();
-        assert_eq!(required_node_changes(&catalog, &with_replica, &view).leaves, [], "its replica is to move first");
+        assert_eq!(
+            required_node_changes(&catalog, &with_replica, &view).leaves,
+            [],
+            "its replica is to move first"
+        );
         let changes = required_node_changes(&catalog, &placement, &view);
         assert_eq!(changes.leaves, [ChangeMembers::Remove { node: NodeId(3) }], "it holds nothing");
         placement.apply_change(changes.leaves[0].clone()).unwrap();
@@ -248,9 +286,14 @@ mod tests {
         after_removal.apply_change(ChangeMembers::Remove { node: NodeId(3) }).unwrap();
         assert_eq!(check_removal(&holders, &after_removal, NodeId(3)), Ok(()), "a removal can be repeated");
 
-        placement.apply_change(ChangeMembers::CreateShard { shard: OLD_SHARD, members: vec![NodeId(3)] }).unwrap();
+        placement
+            .apply_change(ChangeMembers::CreateShard { shard: OLD_SHARD, members: vec![NodeId(3)] })
+            .unwrap();
         assert_eq!(check_removal(&holders, &placement, NodeId(3)), Ok(()));
-        assert!(placement.apply_change(ChangeMembers::Remove { node: NodeId(3) }).is_err(), "now placement refuses it");
+        assert!(
+            placement.apply_change(ChangeMembers::Remove { node: NodeId(3) }).is_err(),
+            "now placement refuses it"
+        );
     }
 
     #[test]

@@ -18,10 +18,12 @@ pub fn required_restore(
 ) -> Option<RestoreRegion> {
     let lost = catalog.replaced_nodes(region);
     let row = catalog.region_by_name(region)?;
-    let informed: Vec<&QuorumStatus> = statuses.values().filter(|status| !status.voter_sets.is_empty()).collect();
+    let informed: Vec<&QuorumStatus> =
+        statuses.values().filter(|status| !status.voter_sets.is_empty()).collect();
     // A Raft leader that has lost its majority keeps sending heartbeats, so its followers and learners keep naming it. Only the
     // leader knows whether a majority responds, so its own report overrides theirs.
-    let is_leading = |node: NodeId| statuses.get(&node).is_none_or(|self_report| self_report.leader == Some(node));
+    let is_leading =
+        |node: NodeId| statuses.get(&node).is_none_or(|self_report| self_report.leader == Some(node));
     let has_leader = statuses.values().filter_map(|status| status.leader).any(is_leading);
     if lost.is_empty() || has_leader || !informed.iter().all(|status| status.loses_quorum_without(&lost)) {
         return None;
@@ -39,7 +41,8 @@ pub fn required_restore(
         }
         // No former member remains, so take the nodes that are not replacements as the voters.
         None => {
-            let original_nodes = catalog.nodes().filter(|node| node.region == row.id && node.replaces.is_none());
+            let original_nodes =
+                catalog.nodes().filter(|node| node.region == row.id && node.replaces.is_none());
             let original_ids: BTreeSet<NodeId> = original_nodes.map(|node| node.id).collect();
             Some(original_ids).filter(|original_ids| original_ids.is_subset(&lost))?
         }
@@ -74,7 +77,8 @@ pub fn required_shard_restore(
     let is_lost = |set: &&Vec<NodeId>| 2 * set.iter().filter(|id| !lost.contains(id)).count() <= set.len();
     // Ignore mirrored shards, which can be fetched again from their origin.
     let local_shards = placement.shards().filter(|(shard, _)| shard.origin.region == row.id);
-    let mut sets = local_shards.flat_map(|(_, row)| std::iter::once(&row.members).chain(&row.previous_members));
+    let mut sets =
+        local_shards.flat_map(|(_, row)| std::iter::once(&row.members).chain(&row.previous_members));
     Some(RestoreRegion {
         region: row.id,
         incarnation: row.incarnation,

@@ -32,10 +32,13 @@ fn leader_without_majority_does_not_block_restore() {
         catalog.apply(command_at(9, Change::RegisterNode(row))).unwrap();
     }
     let voters = [1, 11, 12].map(NodeId);
-    let with_leader = |leader: Option<u32>| QuorumStatus { voter_sets: vec![voters.into()], leader: leader.map(NodeId) };
+    let with_leader =
+        |leader: Option<u32>| QuorumStatus { voter_sets: vec![voters.into()], leader: leader.map(NodeId) };
 
     // Node 12 was the leader when the others died. It added node 21 as a learner and still sends it heartbeats.
-    let restore = restore_for(&catalog, &us, &[with_leader(None), with_leader(Some(12)), QuorumStatus::default()]).unwrap();
+    let restore =
+        restore_for(&catalog, &us, &[with_leader(None), with_leader(Some(12)), QuorumStatus::default()])
+            .unwrap();
     assert_eq!(restore.voters, voters);
     assert_eq!(restore.lost, [NodeId(1), NodeId(11)]);
 
@@ -74,7 +77,9 @@ fn restores_once_every_known_voter_set_lost_majority() {
     );
     add(&mut catalog, 22, Some(11));
     assert_eq!(catalog.remaining_nodes(&us), set(&[12, 21, 22]));
-    let restore = restore_for(&catalog, &us, &[with_voters(&[1, 11, 12]), no_members.clone(), no_members.clone()]).unwrap();
+    let restore =
+        restore_for(&catalog, &us, &[with_voters(&[1, 11, 12]), no_members.clone(), no_members.clone()])
+            .unwrap();
     assert_eq!(
         (&restore.lost[..], &restore.voters[..]),
         (&[NodeId(1), NodeId(11)][..], &[NodeId(1), NodeId(11), NodeId(12)][..])
@@ -142,7 +147,11 @@ fn restores_if_only_a_shard_lost_majority() {
     add(&mut catalog, &mut placement, 22, Some(12));
     assert_eq!(required_shard_restore(&catalog, &us, &placement, &set(&[11])), None, "node 12 is heard");
     let unreachable = set(&[11, 12, 15]);
-    assert_eq!(required_shard_restore(&catalog, &us, &before, &unreachable), None, "node 22 is not there yet");
+    assert_eq!(
+        required_shard_restore(&catalog, &us, &before, &unreachable),
+        None,
+        "node 22 is not there yet"
+    );
     let restore = required_shard_restore(&catalog, &us, &placement, &unreachable).unwrap();
     assert_eq!(restore.voters, [NodeId(11), NodeId(12), NodeId(13)]);
     assert_eq!(restore.lost, [NodeId(11), NodeId(12)], "node 15 may come back");

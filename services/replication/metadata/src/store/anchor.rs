@@ -205,7 +205,9 @@ fn encode(path: &Path, state: &RaftAnchor) -> Result<Vec<u8>, StoreError> {
 }
 
 fn decode(path: &Path, slot: &[u8]) -> Result<RaftAnchor, StoreError> {
-    let read_u32 = |offset: usize| u32::from_le_bytes([slot[offset], slot[offset + 1], slot[offset + 2], slot[offset + 3]]);
+    let read_u32 = |offset: usize| {
+        u32::from_le_bytes([slot[offset], slot[offset + 1], slot[offset + 2], slot[offset + 3]])
+    };
     let damaged = |reason: &str| StoreError::damaged(path, reason);
     let mut zeroed = slot.to_vec();
     zeroed[CRC_RANGE].fill(0);
@@ -218,8 +220,9 @@ fn decode(path: &Path, slot: &[u8]) -> Result<RaftAnchor, StoreError> {
             detail: format!("anchor version {}", read_u32(8)),
         });
     }
-    let body =
-        slot.get(HEADER_BYTES..HEADER_BYTES + read_u32(12) as usize).ok_or_else(|| damaged("a slot has an invalid length"))?;
+    let body = slot
+        .get(HEADER_BYTES..HEADER_BYTES + read_u32(12) as usize)
+        .ok_or_else(|| damaged("a slot has an invalid length"))?;
     RaftAnchor::decode(body).map_err(|error| damaged(&error.to_string()))
 }
 
@@ -284,7 +287,8 @@ mod tests {
                 return Err(io::Error::other("EIO"));
             }
             for offset in dirty {
-                state.disk[offset..offset + SECTOR_BYTES].copy_from_slice(&state.cache[offset..offset + SECTOR_BYTES]);
+                state.disk[offset..offset + SECTOR_BYTES]
+                    .copy_from_slice(&state.cache[offset..offset + SECTOR_BYTES]);
             }
             Ok(())
         }

@@ -53,8 +53,8 @@ pub(super) fn encode_purged(purged: &LogId) -> Vec<u8> {
 }
 
 pub(super) fn decode_purged(path: &Path, bytes: &[u8]) -> Result<LogId, StoreError> {
-    let wire: v1::RaftLogId =
-        decode_value(PURGED_KEY, bytes).map_err(|reason| StoreError::damaged(path, format!("the purge mark: {reason}")))?;
+    let wire: v1::RaftLogId = decode_value(PURGED_KEY, bytes)
+        .map_err(|reason| StoreError::damaged(path, format!("the purge mark: {reason}")))?;
     Ok(log_id_from_wire(&wire))
 }
 

@@ -7,7 +7,7 @@ use rocksdb::{DB, DBRecoveryMode, Options, WriteBatch, WriteOptions};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 use super::anchor::Anchor;
-use super::codec::{ENTRIES_END, entry_key, encode_entry, index_from_key, encode_purged, decode_entry};
+use super::codec::{ENTRIES_END, decode_entry, encode_entry, encode_purged, entry_key, index_from_key};
 use super::error::StoreError;
 use crate::raft::{Entry, LogId, log_id_to_wire};
 
@@ -136,7 +136,12 @@ impl Disk {
 
     /// Reads the existing entries in `start..end`, up to `max_bytes` if given. The first entry is returned even if it
     /// is larger.
-    pub(super) fn read(&self, start: u64, end: u64, max_bytes: Option<usize>) -> Result<Vec<Entry>, StoreError> {
+    pub(super) fn read(
+        &self,
+        start: u64,
+        end: u64,
+        max_bytes: Option<usize>,
+    ) -> Result<Vec<Entry>, StoreError> {
         let db = self.db()?;
         let db = db.as_ref().ok_or(StoreError::Closed)?;
         let path = Self::log_dir(&self.dir);

@@ -8,26 +8,17 @@ use std::path::PathBuf;
 pub enum StoreError {
     /// A file operation failed.
     #[error("{}: {source}", path.display())]
-    Io {
-        path: PathBuf,
-        source: io::Error,
-    },
+    Io { path: PathBuf, source: io::Error },
     /// A RocksDB operation failed.
     #[error("the Raft log in {}: {message}", path.display())]
-    RocksDb {
-        path: PathBuf,
-        message: String,
-    },
+    RocksDb { path: PathBuf, message: String },
     /// The data is corrupt or incomplete. The store changed nothing.
     #[error(
         "{} is damaged: {detail}. Nothing was changed. Give this machine a new node id and an empty data \
          directory, and keep the damaged directory for investigation. Never reuse this node id with an \
          empty directory", path.display()
     )]
-    Damaged {
-        path: PathBuf,
-        detail: String,
-    },
+    Damaged { path: PathBuf, detail: String },
     /// The directory belongs to another node, disk, group or cluster.
     #[error("{} belongs to {found}, not to {expected}; start the node that owns this data, or use another directory", path.display())]
     WrongOwner {

@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use super::anchor::{Anchor, sync_parent_dir};
 use super::codec::{PURGED_KEY, decode_entry, decode_purged};
-use super::disk::{Disk, Writer, run_blocking, entries_from, db_options, rocksdb_error};
+use super::disk::{Disk, Writer, db_options, entries_from, rocksdb_error, run_blocking};
 use super::error::StoreError;
 use super::log::LogStore;
 use super::machine::{MachineStore, apply_entry};
@@ -133,7 +133,8 @@ pub(super) fn check_log_is_empty<M: StateMachine>(dir: &Path) -> Result<(), Stor
     let log_dir = Disk::log_dir(dir);
     if log_dir.join("CURRENT").exists() {
         check_logs(&log_dir)?;
-        let db = DB::open_for_read_only(&db_options(false), &log_dir, false).map_err(|e| rocksdb_error(dir, &e))?;
+        let db = DB::open_for_read_only(&db_options(false), &log_dir, false)
+            .map_err(|e| rocksdb_error(dir, &e))?;
         if scan::<M>(dir, &db, &RaftAnchor::default())?.has_log() {
             return Err(StoreError::damaged(
                 Disk::anchor_path(dir),
@@ -170,7 +171,11 @@ fn check_logs(log_dir: &Path) -> Result<(), StoreError> {
     }
 }
 
-fn check_owner<M: StateMachine>(dir: &Path, owner: NodeIdentity, anchor: &RaftAnchor) -> Result<(), StoreError> {
+fn check_owner<M: StateMachine>(
+    dir: &Path,
+    owner: NodeIdentity,
+    anchor: &RaftAnchor,
+) -> Result<(), StoreError> {
     let wrong_owner = |found: String, expected: String| {
         Err(StoreError::WrongOwner { path: PathBuf::from(dir), found, expected })
     };
@@ -217,7 +222,10 @@ fn scan<M: StateMachine>(dir: &Path, db: &DB, anchor: &RaftAnchor) -> Result<Rec
         return Err(damaged(format!("it starts after {purged:?}, but the snapshot ends at {snapshot_id:?}")));
     }
 
-    let newer_version = |detail: crate::machine::UnsupportedError| StoreError::NewerVersion { path: log_dir.clone(), detail: detail.0 };
+    let newer_version = |detail: crate::machine::UnsupportedError| StoreError::NewerVersion {
+        path: log_dir.clone(),
+        detail: detail.0,
+    };
     let (mut machine, mut applied, mut membership) = match snapshot_id {
         Some(id) => {
             let snapshot = read_snapshot_file(dir, &id)?;
@@ -254,5 +262,9 @@ fn scan<M: StateMachine>(dir: &Path, db: &DB, anchor: &RaftAnchor) -> Result<Rec
             "it can be replayed only up to {applied:?}, but {committed:?} was committed"
         )));
     }
-    Ok(RecoveredState { last, purged, version: StateVersion { machine: Arc::new(machine), applied, membership } })
+    Ok(RecoveredState {
+        last,
+        purged,
+        version: StateVersion { machine: Arc::new(machine), applied, membership },
+    })
 }

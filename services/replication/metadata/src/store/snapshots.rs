@@ -98,7 +98,9 @@ pub(super) fn read_snapshot_file(dir: &Path, id: &LogId) -> Result<Snapshot, Sto
     }
     let mut header = [0; HEADER_BYTES];
     header.copy_from_slice(&bytes[..HEADER_BYTES]);
-    let read_u32 = |offset: usize| u32::from_le_bytes([bytes[offset], bytes[offset + 1], bytes[offset + 2], bytes[offset + 3]]);
+    let read_u32 = |offset: usize| {
+        u32::from_le_bytes([bytes[offset], bytes[offset + 1], bytes[offset + 2], bytes[offset + 3]])
+    };
     let length = u64::from(read_u32(16)) | u64::from(read_u32(20)) << 32;
     header[CRC_RANGE].fill(0);
     let body = bytes.slice(HEADER_BYTES..);

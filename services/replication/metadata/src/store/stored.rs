@@ -11,7 +11,7 @@ use meridian_types::{DiskUuid, NodeId};
 use super::anchor::Anchor;
 use super::disk::Disk;
 use super::error::StoreError;
-use super::open::{NodeIdentity, read_store, check_log_is_empty};
+use super::open::{NodeIdentity, check_log_is_empty, read_store};
 use super::published::entry_count;
 use crate::machine::StateMachine;
 

@@ -114,7 +114,10 @@ async fn populate(dir: &Path) -> StoreContents {
     store.disk.close();
     let store = Store::<Catalog>::open(dir, OWNER).unwrap();
     // Append more entries to the write-ahead log.
-    store.disk.append(&(40..50).map(|i| entry(1, i, create_stream(format!("s{i}")))).collect::<Vec<_>>()).unwrap();
+    store
+        .disk
+        .append(&(40..50).map(|i| entry(1, i, create_stream(format!("s{i}")))).collect::<Vec<_>>())
+        .unwrap();
     store.log().save_committed(Some(log_id(1, 44))).await.unwrap();
     store.disk.close();
     let store = Store::<Catalog>::open(dir, OWNER).unwrap();
@@ -166,9 +169,10 @@ async fn truncation_survives_reopen() {
 fn rejects_directory_of_other_owner() {
     let dir = TempDir::new().unwrap();
     Store::<Catalog>::open(dir.path(), OWNER).unwrap().disk.close();
-    for other in
-        [NodeIdentity { node: NodeId(2), ..OWNER }, NodeIdentity { disk: DiskUuid(Uuid::from_u128(0xEE)), ..OWNER }]
-    {
+    for other in [
+        NodeIdentity { node: NodeId(2), ..OWNER },
+        NodeIdentity { disk: DiskUuid(Uuid::from_u128(0xEE)), ..OWNER },
+    ] {
         assert!(matches!(Store::<Catalog>::open(dir.path(), other), Err(StoreError::WrongOwner { .. })));
     }
     let store = Store::<Catalog>::open(dir.path(), OWNER).unwrap();
@@ -240,7 +244,10 @@ async fn rejects_corruption_without_modifying_files() {
     let contents = populate(&root).await;
     // Without a clean close the last entries are in the write-ahead log alone.
     let store = Store::<Catalog>::open(&root, OWNER).unwrap();
-    store.disk.append(&(50..60).map(|i| entry(1, i, create_stream(format!("s{i}")))).collect::<Vec<_>>()).unwrap();
+    store
+        .disk
+        .append(&(50..60).map(|i| entry(1, i, create_stream(format!("s{i}")))).collect::<Vec<_>>())
+        .unwrap();
     let intact = read_files(&root);
     store.disk.close();
     let contents = {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use crate::common::*;
 use futures::FutureExt as _;
-use meridian_metadata::catalog::{Change, Outcome, CatalogErrorCode};
+use meridian_metadata::catalog::{CatalogErrorCode, Change, Outcome};
 use meridian_metadata::{BootstrapError, ProposeError, Role};
 use meridian_types::{NodeId, StreamName, TenantId};
 use meridian_wire::v1::raft_service_client::RaftServiceClient;
@@ -42,7 +42,10 @@ async fn any_node_accepts_commands_and_reads_own_writes() {
         })
         .await;
     }
-    let rejected = nodes[2].handle().propose(command_at(9, Change::Genesis(genesis(&net, &[1, 2, 3]))), TEST_TIMEOUT).await;
+    let rejected = nodes[2]
+        .handle()
+        .propose(command_at(9, Change::Genesis(genesis(&net, &[1, 2, 3]))), TEST_TIMEOUT)
+        .await;
     assert_eq!(rejected.unwrap().unwrap_err().code, CatalogErrorCode::AlreadyFounded);
     // Bootstrapping again, as a founder would after a crash, changes nothing.
     bootstrap(&net, &nodes).await;
@@ -81,7 +84,8 @@ async fn node_is_alive_if_any_witness_reaches_it() {
     nodes[3].stop().await;
     let handle = nodes[0].handle();
     let live_witnesses = (1..=3).map(NodeId).collect();
-    let find_reachable = handle.find_reachable([NodeId(3), NodeId(4)].into(), live_witnesses, Duration::from_secs(5)).await;
+    let find_reachable =
+        handle.find_reachable([NodeId(3), NodeId(4)].into(), live_witnesses, Duration::from_secs(5)).await;
     assert_eq!(find_reachable.into_keys().collect::<Vec<_>>(), [NodeId(3)]);
     for node in &mut nodes {
         node.stop().await;
@@ -110,7 +114,10 @@ async fn follower_restored_from_disk_snapshot_catches_up() {
     nodes[follower].restart().await;
     create_stream(&nodes[leader].handle(), "after-the-restore").await;
     wait_for_convergence(&nodes).await;
-    assert!(has_stream(&nodes[follower], "after-the-snapshot") && has_stream(&nodes[follower], "after-the-restore"));
+    assert!(
+        has_stream(&nodes[follower], "after-the-snapshot")
+            && has_stream(&nodes[follower], "after-the-restore")
+    );
     for node in &mut nodes {
         node.stop().await;
     }
@@ -204,13 +211,19 @@ async fn serves_reads_and_times_out_commands_without_quorum() {
         let start = Instant::now();
         let error = third.propose(create_stream_command("lost"), timeout).await.unwrap_err();
         assert!(start.elapsed() < timeout * 10, "took {:?}", start.elapsed());
-        assert!(matches!(error, ProposeError::NoLeader { .. } | ProposeError::OutcomeUnknown { .. }), "{error}");
+        assert!(
+            matches!(error, ProposeError::NoLeader { .. } | ProposeError::OutcomeUnknown { .. }),
+            "{error}"
+        );
         assert_eq!(ApiError::from(error).reason, Reason::CatalogUnavailable);
         assert!(third.barrier(Duration::from_millis(500)).await.is_err());
         assert!(has_stream(&nodes[2], "known"), "{phase}");
         nodes[2].stop().await;
         assert!(third.state().cluster().is_some(), "a handle outlives its group");
-        assert!(matches!(third.propose(create_stream_command("x"), timeout).await, Err(ProposeError::Stopped { .. })));
+        assert!(matches!(
+            third.propose(create_stream_command("x"), timeout).await,
+            Err(ProposeError::Stopped { .. })
+        ));
         nodes[2].restart().await;
     }
     assert!(third.state().cluster().is_some());
@@ -236,7 +249,8 @@ async fn partitioned_leader_cannot_commit_or_read() {
         net.cut_links(nodes[old_leader].id, nodes[*other].id);
     }
     let command = create_stream_command("cut-off");
-    let error = nodes[old_leader].handle().propose(command.clone(), Duration::from_secs(1)).await.unwrap_err();
+    let error =
+        nodes[old_leader].handle().propose(command.clone(), Duration::from_secs(1)).await.unwrap_err();
     assert!(matches!(error, ProposeError::OutcomeUnknown { .. } | ProposeError::NoLeader { .. }), "{error}");
     assert!(
         nodes[old_leader].handle().barrier(Duration::from_secs(1)).await.is_err(),
@@ -292,7 +306,8 @@ async fn concurrent_bootstraps_apply_once() {
     let command = command_at(1, Change::Genesis(genesis(&net, &[1, 2, 3])));
     let other = command_at(2, Change::Genesis(genesis(&net, &[1, 2, 3])));
     let (second, third) = (nodes[1].handle(), nodes[2].handle());
-    let (second_result, third_result) = tokio::join!(second.bootstrap(command.clone(), TEST_TIMEOUT), third.bootstrap(other, TEST_TIMEOUT));
+    let (second_result, third_result) =
+        tokio::join!(second.bootstrap(command.clone(), TEST_TIMEOUT), third.bootstrap(other, TEST_TIMEOUT));
     second_result.unwrap();
     third_result.unwrap();
     nodes[0].restart().await;
@@ -327,7 +342,10 @@ async fn rejects_foreign_nodes_and_wrong_disks() {
         RaftHeader { generation: 2, ..valid_header.clone() },
         RaftHeader { group: "placement".into(), ..valid_header.clone() },
     ] {
-        let status = client.barrier(barrier_request(Some(invalid_header.clone()))).await.expect_err(&format!("{invalid_header:?}"));
+        let status = client
+            .barrier(barrier_request(Some(invalid_header.clone())))
+            .await
+            .expect_err(&format!("{invalid_header:?}"));
         assert_eq!(ApiError::from_status(&status).unwrap().reason, Reason::PeerRefused, "{invalid_header:?}");
     }
     assert!(client.barrier(barrier_request(None)).await.is_err());
@@ -363,7 +381,10 @@ async fn change_propagates_to_all_reachable_nodes() {
     wait_for_leader(&nodes).await;
     let propagate = async || {
         let entries = *nodes[0].handle().watch_applied().borrow();
-        nodes[0].handle().wait_for_propagation(entries, [1, 2, 3].map(NodeId).into(), Instant::now() + TEST_TIMEOUT).await
+        nodes[0]
+            .handle()
+            .wait_for_propagation(entries, [1, 2, 3].map(NodeId).into(), Instant::now() + TEST_TIMEOUT)
+            .await
     };
     for round in 0..5 {
         let name = format!("s{round}");

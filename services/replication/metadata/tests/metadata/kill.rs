@@ -7,7 +7,7 @@ use std::process::{Command as Process, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::common::{command_at, disk, abort_on_fatal};
+use crate::common::{abort_on_fatal, command_at, disk};
 use meridian_metadata::catalog::{
     Change, CreateStream, Genesis, NodeRow, Outcome, RegionRow, StreamSettings,
 };
@@ -86,7 +86,8 @@ fn child() {
                 name: StreamName::new(format!("s{n}")).unwrap(),
                 settings: StreamSettings { partitions: 1, ..StreamSettings::default() },
             };
-            match handle.propose(command_at(n, Change::CreateStream(create)), TIMEOUT).await.unwrap().unwrap() {
+            match handle.propose(command_at(n, Change::CreateStream(create)), TIMEOUT).await.unwrap().unwrap()
+            {
                 Outcome::StreamCreated { stream, created: true } => {
                     print_line(&format!("ack {} {}", stream.id, stream.name))
                 }
@@ -159,7 +160,10 @@ fn acknowledged_commands_survive_sigkill() {
         runtime.block_on(async {
             let group = start(&store).await;
             let state = group.handle().state();
-            assert!(!bootstrapped || state.cluster().is_some(), "seed {seed} round {round}: the genesis is gone");
+            assert!(
+                !bootstrapped || state.cluster().is_some(),
+                "seed {seed} round {round}: the genesis is gone"
+            );
             for (id, name) in &acked {
                 let stored_name = state.stream(*id).map(|stream| stream.name.as_str());
                 assert_eq!(stored_name, Some(name.as_str()), "seed {seed} round {round}: {id} is gone");

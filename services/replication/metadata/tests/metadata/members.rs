@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::common::*;
 use meridian_metadata::Role;
 use meridian_metadata::catalog::{Change, MAX_FEATURE_LEVEL, NodeRow};
-use meridian_metadata::members::{VoterPolicy, DesiredMember};
+use meridian_metadata::members::{DesiredMember, VoterPolicy};
 use meridian_types::{NodeId, RegionId};
 use meridian_wire::v1::raft_service_client::RaftServiceClient;
 use meridian_wire::v1::{RaftBarrierRequest, RaftHeader};
@@ -115,7 +115,8 @@ async fn membership_changes_survive_leader_failures() {
         generation: 0,
         founded_at_ms: 0,
     };
-    let mut client = RaftServiceClient::connect(format!("http://{}", net.address(remaining[0]))).await.unwrap();
+    let mut client =
+        RaftServiceClient::connect(format!("http://{}", net.address(remaining[0]))).await.unwrap();
     let request = RaftBarrierRequest { header: Some(header), timeout_ms: 1000 };
     let status = client.barrier(request).await.unwrap_err();
     assert_eq!(ApiError::from_status(&status).unwrap().reason, Reason::NodeRemoved);
@@ -155,8 +156,10 @@ async fn grows_from_one_voter_to_three() {
         nodes.push(Node::new(id, &net, |_| ()).await);
         spawn_reconciler(&nodes[id as usize - 1]);
         propose(&nodes[0], register(&net, id, 1)).await;
-        wait_until("it has the catalog", || nodes[id as usize - 1].handle().state().node(NodeId(id)).is_some())
-            .await;
+        wait_until("it has the catalog", || {
+            nodes[id as usize - 1].handle().state().node(NodeId(id)).is_some()
+        })
+        .await;
     }
     wait_for_members(&nodes, None, &[1, 2, 3], &[]).await;
     nodes[0].stop().await;

@@ -31,8 +31,9 @@ fn grants_vote_while_caller_runtime_is_stalled() {
     let main = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let dir = TempDir::new().unwrap();
     let config = config(1, dir.path().join("catalog"));
-    let group =
-        main.block_on(CatalogGroup::start(config, Arc::new(RecordingChannels::default()), abort_on_fatal())).unwrap();
+    let group = main
+        .block_on(CatalogGroup::start(config, Arc::new(RecordingChannels::default()), abort_on_fatal()))
+        .unwrap();
     let servers = RaftRouter::new(group.server(), None);
     let request = v1::RaftVoteRequest {
         header: Some(header()),
@@ -69,7 +70,8 @@ async fn requests_channels_only_on_raft_threads() {
         net.set_address(node, listener.local_addr().unwrap());
     }
     // The bootstrap requests votes from the other two nodes, and the barrier contacts any known leader.
-    let genesis_command = command_at(1, meridian_metadata::catalog::Change::Genesis(genesis(&net, &[1, 2, 3])));
+    let genesis_command =
+        command_at(1, meridian_metadata::catalog::Change::Genesis(genesis(&net, &[1, 2, 3])));
     assert!(group.handle().bootstrap(genesis_command, Duration::from_secs(3)).await.is_err(), "alone");
     assert!(group.handle().barrier(Duration::from_millis(100)).await.is_err(), "alone");
     let threads = channels.0.lock().unwrap().clone();

@@ -37,10 +37,17 @@ impl Simulation {
     pub(super) fn on_connected(&mut self, connection_id: ConnectionId, node: NodeId) {
         self.next_conn += 1;
         let id = self.next_conn;
-        let session =
-            Session { feed: Feed::with_limits(CHUNK_BYTES, MAX_FRAME_BYTES), watched: BTreeSet::new(), granted: 0, pushed: 0 };
+        let session = Session {
+            feed: Feed::with_limits(CHUNK_BYTES, MAX_FRAME_BYTES),
+            watched: BTreeSet::new(),
+            granted: 0,
+            pushed: 0,
+        };
         let (open, is_black_hole, session) = (true, false, Some(session));
-        self.conns.insert(id, Conn { id: connection_id, node, open, is_black_hole, session, granted: 0, received: 0 });
+        self.conns.insert(
+            id,
+            Conn { id: connection_id, node, open, is_black_hole, session, granted: 0, received: 0 },
+        );
         self.sink_conns.insert(connection_id, id);
         self.schedule(100, Event::SendMarks(id, 1));
         self.step_link(ConnectionsInput::Connected(connection_id));
@@ -105,7 +112,11 @@ impl Simulation {
                     let index = usize::from(shard.no.0);
                     self.invariants.record_buffered(index, &frames);
                     let (delay, generation) = (self.random_up_to(8), self.sink_generation);
-                    self.schedule_in_order(("inbox", index as u64), delay, Event::Append(generation, index, epoch, frames));
+                    self.schedule_in_order(
+                        ("inbox", index as u64),
+                        delay,
+                        Event::Append(generation, index, epoch, frames),
+                    );
                 }
                 ConnectionsEffect::On(connection_id, LinkEffect::Reconnect) => {
                     to_reconnect = self.sink_conns.get(&connection_id).copied()
@@ -148,7 +159,8 @@ impl Simulation {
         match request {
             LinkEffect::Fetch { shard, from, chain_before } => {
                 let index = usize::from(shard.no.0);
-                let is_holder = self.conns.get(&conn).is_some_and(|conn| self.holders[index].contains(&conn.node));
+                let is_holder =
+                    self.conns.get(&conn).is_some_and(|conn| self.holders[index].contains(&conn.node));
                 let mark = is_holder.then(|| self.source[index].source_mark());
                 if let Some(session) = self.session(conn).filter(|_| is_holder) {
                     session.watched.insert(index);
@@ -175,7 +187,11 @@ impl Simulation {
             LinkEffect::Ping => {
                 let delay = self.latency_ms / 2 + self.random_up_to(self.latency_ms);
                 let round_trip = Duration::from_millis(delay);
-                self.schedule_in_order(("to sink", conn), delay, Event::Response(conn, Reply::Pong(round_trip)));
+                self.schedule_in_order(
+                    ("to sink", conn),
+                    delay,
+                    Event::Response(conn, Reply::Pong(round_trip)),
+                );
             }
             LinkEffect::Stop(shard) => self.step_feed(conn, FeedInput::Stop(shard)),
             LinkEffect::Append(..) | LinkEffect::Reconnect => {}
@@ -191,7 +207,11 @@ impl Simulation {
         for conn in conns {
             let mark = self.source[index].source_mark();
             let delay = self.random_up_to(5);
-            self.schedule_in_order(("followers", conn << 8 | index as u64), delay, Event::Advanced(conn, index, mark));
+            self.schedule_in_order(
+                ("followers", conn << 8 | index as u64),
+                delay,
+                Event::Advanced(conn, index, mark),
+            );
         }
     }
 
@@ -242,7 +262,11 @@ impl Simulation {
                         _ => {}
                     }
                     let delay = self.latency_ms / 2 + self.random_up_to(self.latency_ms);
-                    self.schedule_in_order(("to sink", conn), delay, Event::Response(conn, Reply::Feed(effect)));
+                    self.schedule_in_order(
+                        ("to sink", conn),
+                        delay,
+                        Event::Response(conn, Reply::Feed(effect)),
+                    );
                 }
             }
         }
@@ -273,9 +297,13 @@ impl Simulation {
         if !self.is_delivering(id) {
             return;
         }
-        let Some((connection_id, node)) = self.conns.get(&id).map(|conn| (conn.id, conn.node)) else { return };
+        let Some((connection_id, node)) = self.conns.get(&id).map(|conn| (conn.id, conn.node)) else {
+            return;
+        };
         let effect = match reply {
-            Reply::Pong(round_trip) => return self.step_link(ConnectionsInput::Received(connection_id, LinkInput::Pong(round_trip))),
+            Reply::Pong(round_trip) => {
+                return self.step_link(ConnectionsInput::Received(connection_id, LinkInput::Pong(round_trip)));
+            }
             Reply::Feed(effect) => effect,
         };
         let input = match effect {
@@ -296,7 +324,14 @@ impl Simulation {
                 self.coverage.behind += u64::from(reason == RejectReason::Behind);
                 let holders = &self.holders[usize::from(shard.no.0)];
                 let holders = holders.iter().copied().filter(|holder| *holder != node).collect();
-                return self.step_link(ConnectionsInput::Rejected { connection: connection_id, shard, reason, last_seq, message, holders });
+                return self.step_link(ConnectionsInput::Rejected {
+                    connection: connection_id,
+                    shard,
+                    reason,
+                    last_seq,
+                    message,
+                    holders,
+                });
             }
             FeedEffect::LookUp { .. } | FeedEffect::Read { .. } => return,
         };

@@ -49,8 +49,8 @@ impl Invariants {
     /// Invariant 1: every acknowledged frame is on disk.
     pub fn check_ack(&self, index: usize, ack: Ack, origin: &SimShard) {
         let stored = origin.durable.get(ack.seq.0 as usize - 1);
-        let stored =
-            stored.unwrap_or_else(|| panic!("seed {}: {index}/{} acknowledged unflushed", self.seed, ack.seq));
+        let stored = stored
+            .unwrap_or_else(|| panic!("seed {}: {index}/{} acknowledged unflushed", self.seed, ack.seq));
         assert_eq!(
             (stored.header.base_offset, stored.header.hlc),
             (ack.base_offset, ack.hlc),
@@ -99,14 +99,24 @@ impl Invariants {
     }
 
     /// Invariant 8: unused credit plus buffered bytes stay within the budget, apart from one frame per connection.
-    pub fn check_credit(&mut self, credit: u64, unused_credit: &[i64], max_connections: u64, mirrors: &[SimShard]) {
+    pub fn check_credit(
+        &mut self,
+        credit: u64,
+        unused_credit: &[i64],
+        max_connections: u64,
+        mirrors: &[SimShard],
+    ) {
         self.buffered.retain(|&(index, seq, _)| mirrors[index].applied() < seq);
         let buffered_bytes: u64 = self.buffered.iter().map(|&(_, _, bytes)| bytes).sum();
         // The overdraft of a closed connection is still buffered, but no connection accounts for it.
         let overdrawn = (max_connections - 1) * MAX_FRAME_BYTES;
         let outstanding = unused_credit.iter().sum::<i64>().saturating_add_unsigned(buffered_bytes);
         let limit = credit.max(buffered_bytes) + overdrawn;
-        assert!(outstanding <= limit as i64, "seed {}: {outstanding} bytes against a credit of {credit}", self.seed);
+        assert!(
+            outstanding <= limit as i64,
+            "seed {}: {outstanding} bytes against a credit of {credit}",
+            self.seed
+        );
         let limit = credit + MAX_FRAME_BYTES + overdrawn;
         assert!(buffered_bytes <= limit, "seed {}: {buffered_bytes} bytes wait, credit {credit}", self.seed);
     }

@@ -16,10 +16,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use meridian_batch::{BatchBuilder, Codec, Event as BatchEvent};
 use meridian_mirror::{
-    ConnectionId, Connections, ConnectionsInput, MirrorState, FaultReason, Feed, FeedEffect, FeedInput,
-    LinkConfig, LinkEffect, SourceMark,
+    ConnectionId, Connections, ConnectionsInput, FaultReason, Feed, FeedEffect, FeedInput, LinkConfig,
+    LinkEffect, MirrorState, SourceMark,
 };
-use meridian_shard::{ShardKind, Input, Publish, RequestId};
+use meridian_shard::{Input, Publish, RequestId, ShardKind};
 use meridian_storage::Frame;
 use meridian_types::{
     LeaderEpoch, NodeId, Origin, Partition, RegionId, Seq, ShardId, ShardNo, StreamId, TenantId, Timestamp,
@@ -315,7 +315,8 @@ impl Simulation {
         });
         let faulted = self.rewritten.is_none_or(|index| {
             let status = self.link.status(self.time(Side::Sink));
-            self.source[index].is_ready() && status.faults.iter().any(|fault| fault.shard == self.sink[index].id)
+            self.source[index].is_ready()
+                && status.faults.iter().any(|fault| fault.shard == self.sink[index].id)
         });
         let unused_credit: i64 = active().map(|session| session.granted as i64 - session.pushed as i64).sum();
         caught_up && faulted && self.opening.is_empty() && unused_credit == self.config.credit_bytes as i64
@@ -379,7 +380,9 @@ impl Simulation {
                 let shard = self.source[index].id;
                 self.step_feed(conn, FeedInput::Advanced(shard, mark));
             }
-            Event::Open(generation, node, attempt) if generation == self.sink_generation => self.finish_dial(node, attempt),
+            Event::Open(generation, node, attempt) if generation == self.sink_generation => {
+                self.finish_dial(node, attempt)
+            }
             Event::SendMarks(conn, count) => {
                 if self.has_session(conn) {
                     self.reject_moved_shards(conn);
@@ -391,7 +394,11 @@ impl Simulation {
                 self.poll_scheduled[index] = false;
                 if let Some(state) = self.sink[index].mirror_state() {
                     let delay = self.random_up_to(8);
-                    self.schedule_in_order(("copies", generation), delay, Event::MirrorChanged(generation, index, Box::new(state)));
+                    self.schedule_in_order(
+                        ("copies", generation),
+                        delay,
+                        Event::MirrorChanged(generation, index, Box::new(state)),
+                    );
                 }
             }
             Event::MirrorChanged(generation, index, state) if generation == self.sink_generation => {
@@ -422,10 +429,16 @@ impl Simulation {
         }
         if !self.sink_conns.is_empty() && self.rewritten.is_none() {
             let active = self.sink_conns.values().filter_map(|conn| self.conns.get(conn));
-            let unused_credit: Vec<i64> = active.map(|conn| conn.granted as i64 - conn.received as i64).collect();
+            let unused_credit: Vec<i64> =
+                active.map(|conn| conn.granted as i64 - conn.received as i64).collect();
             // The main connection plus one per node, since its node may already have an extra connection.
             let max_connections = 1 + u64::from(self.nodes);
-            self.invariants.check_credit(self.config.credit_bytes, &unused_credit, max_connections, &self.sink);
+            self.invariants.check_credit(
+                self.config.credit_bytes,
+                &unused_credit,
+                max_connections,
+                &self.sink,
+            );
         }
     }
 
@@ -509,8 +522,12 @@ impl Simulation {
         for observation in observations {
             match (side, observation) {
                 (Side::Sink, Observation::Appended(frame)) => self.invariants.check_mirrored(index, &frame),
-                (Side::Source, Observation::Acked(ack)) => self.invariants.check_ack(index, ack, &self.source[index]),
-                (Side::Sink, Observation::Acked(_)) => panic!("seed {}: a copy acknowledges nothing", self.seed),
+                (Side::Source, Observation::Acked(ack)) => {
+                    self.invariants.check_ack(index, ack, &self.source[index])
+                }
+                (Side::Sink, Observation::Acked(_)) => {
+                    panic!("seed {}: a copy acknowledges nothing", self.seed)
+                }
                 (Side::Source, Observation::Appended(_)) => {}
             }
         }

@@ -4,9 +4,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use meridian_mirror::{MirrorState, FaultReason, ShardFault, SourceMark};
+use meridian_mirror::{FaultReason, MirrorState, ShardFault, SourceMark};
 use meridian_shard::{
-    Ack, ReplicationError, Effect, Election, ShardKind, Input, Placement, Publish, Recovery, Replica, SoleReplica, Totals,
+    Ack, Effect, Election, Input, Placement, Publish, Recovery, Replica, ReplicationError, ShardKind,
+    SoleReplica, Totals,
 };
 use meridian_storage::{AppliedMark, Chain, Frame, FrameKind};
 use meridian_types::{Boot, Hlc, LeaderEpoch, NodeId, Offset, Partition, Seq, ShardId, StreamId, Timestamp};

@@ -8,8 +8,8 @@ use tonic::body::Body;
 use tonic::codegen::{Service, StdError, http};
 use tonic::{Code, Status, transport};
 
-use super::dial::{LazyConnection, ConnectErrorSlot, TLS_REQUIRED};
 use super::cluster_pin::ClusterPin;
+use super::dial::{ConnectErrorSlot, LazyConnection, TLS_REQUIRED};
 
 /// A transport channel and the credentials sent on it.
 #[derive(Clone)]
@@ -20,7 +20,11 @@ pub(crate) struct Channel {
 }
 
 impl Channel {
-    pub(super) fn new(connection: LazyConnection, authorization: Option<http::HeaderValue>, cluster_pin: ClusterPin) -> Self {
+    pub(super) fn new(
+        connection: LazyConnection,
+        authorization: Option<http::HeaderValue>,
+        cluster_pin: ClusterPin,
+    ) -> Self {
         Self { connection, authorization, cluster_pin }
     }
 
@@ -69,7 +73,10 @@ impl Service<http::Request<Body>> for Channel {
     type Future = ResponseFuture;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), StdError>> {
-        self.connection.transport.poll_ready(context).map_err(|error| explain_error(error, &self.connection.connect_error))
+        self.connection
+            .transport
+            .poll_ready(context)
+            .map_err(|error| explain_error(error, &self.connection.connect_error))
     }
 
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
@@ -78,6 +85,10 @@ impl Service<http::Request<Body>> for Channel {
         }
         self.cluster_pin.attach(request.headers_mut());
         let result = self.connection.transport.call(request);
-        ResponseFuture { inner: result, connect_error: self.connection.connect_error.clone(), cluster_pin: self.cluster_pin.clone() }
+        ResponseFuture {
+            inner: result,
+            connect_error: self.connection.connect_error.clone(),
+            cluster_pin: self.cluster_pin.clone(),
+        }
     }
 }

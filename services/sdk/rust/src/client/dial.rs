@@ -13,7 +13,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
-use meridian_tls::{ClientTls, MaybeTlsStream, TlsError, TlsFiles, ServerIdentity};
+use meridian_tls::{ClientTls, MaybeTlsStream, ServerIdentity, TlsError, TlsFiles};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -62,7 +62,10 @@ impl ConnectErrorSlot {
     }
 
     fn record_tls_error(&self, error: &TlsError) {
-        *self.0.lock() = Some(ConnectError { advice: describe_tls_error(error), is_client_cert: error.is_local_certificate_error() });
+        *self.0.lock() = Some(ConnectError {
+            advice: describe_tls_error(error),
+            is_client_cert: error.is_local_certificate_error(),
+        });
     }
 
     fn clear(&self) {
@@ -83,10 +86,17 @@ pub(super) struct LazyConnection {
 }
 
 impl LazyConnection {
-    pub fn new(endpoint: &Endpoint, (tls, in_process): (&LazyTls, Option<&InProcessConnector>), connect_error: &ConnectErrorSlot) -> Self {
+    pub fn new(
+        endpoint: &Endpoint,
+        (tls, in_process): (&LazyTls, Option<&InProcessConnector>),
+        connect_error: &ConnectErrorSlot,
+    ) -> Self {
         let connect_error = connect_error.clone();
         if let Some(in_process) = in_process {
-            return Self { transport: endpoint.connect_with_connector_lazy(in_process.clone()), connect_error };
+            return Self {
+                transport: endpoint.connect_with_connector_lazy(in_process.clone()),
+                connect_error,
+            };
         }
         let mut tcp = HttpConnector::new();
         tcp.enforce_http(false);

@@ -185,7 +185,8 @@ impl Client {
     }
 
     async fn query_node(&self, node: NodeIndex) -> (NodeIndex, TopologyResult) {
-        let (mut first, mut second) = (cluster(self.shared_channel(node)), cluster(self.shared_channel(node)));
+        let (mut first, mut second) =
+            (cluster(self.shared_channel(node)), cluster(self.shared_channel(node)));
         let (topology, shards) = futures::join!(
             first.get_topology(v1::GetTopologyRequest {}),
             second.list_shards(v1::ListShardsRequest::default())

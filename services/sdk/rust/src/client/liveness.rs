@@ -91,7 +91,7 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
     use tonic::codegen::{Service, http};
 
-    use super::super::dial::{LazyConnection, ConnectErrorSlot};
+    use super::super::dial::{ConnectErrorSlot, LazyConnection};
     use super::*;
 
     const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -144,13 +144,17 @@ mod tests {
         tokio::spawn(record_pings(server_io, Arc::clone(&pings)));
         let endpoint = keep_alive(Endpoint::from_static("http://node"));
         let channel = endpoint.connect_with_connector_lazy(OneShotConnector(Some(client_io)));
-        let dialed = LazyConnection { transport: channel.clone(), connect_error: ConnectErrorSlot::default() };
+        let dialed =
+            LazyConnection { transport: channel.clone(), connect_error: ConnectErrorSlot::default() };
         let call = tokio::spawn(probe_node(Channel::new(dialed, None, Default::default())));
         tokio::time::sleep(HOUR).await;
         assert!(!call.is_finished(), "the connection stays");
         let ping_times = std::mem::take(&mut *pings.lock());
         assert!(ping_times.len() > 1, "who is gone is noticed");
-        assert!(ping_times.windows(2).all(|pair| pair[1] - pair[0] >= Duration::from_secs(300)), "{ping_times:?}");
+        assert!(
+            ping_times.windows(2).all(|pair| pair[1] - pair[0] >= Duration::from_secs(300)),
+            "{ping_times:?}"
+        );
         call.abort();
         tokio::time::sleep(2 * HOUR).await;
         let idle = pings.lock().len();
@@ -174,11 +178,16 @@ mod tests {
         }
         assert_eq!(probes.load(Ordering::Relaxed), 4);
         let elapsed = start.elapsed();
-        assert!((4 * PROBE_AFTER + PROBE_TIMEOUT..5 * PROBE_AFTER + PROBE_TIMEOUT).contains(&elapsed), "{elapsed:?}");
+        assert!(
+            (4 * PROBE_AFTER + PROBE_TIMEOUT..5 * PROBE_AFTER + PROBE_TIMEOUT).contains(&elapsed),
+            "{elapsed:?}"
+        );
 
         let mut monitor = LivenessMonitor::with_probe(|| panic!("an active node must not be probed"));
         for _ in 0..10 {
-            let result = tokio::time::timeout(PROBE_AFTER - Duration::from_secs(1), monitor.until_unresponsive()).await;
+            let result =
+                tokio::time::timeout(PROBE_AFTER - Duration::from_secs(1), monitor.until_unresponsive())
+                    .await;
             assert!(result.is_err());
             monitor.record_activity();
         }

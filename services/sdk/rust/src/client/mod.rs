@@ -1,15 +1,15 @@
 //! Manages the connections to the nodes of one region, and retries calls.
 
-mod targeted;
-mod liveness;
 mod channel;
-mod dial;
 mod cluster_pin;
-mod in_process;
+mod credentials;
+mod dial;
 mod discovery;
+mod in_process;
+mod liveness;
 mod nodes;
 mod routes;
-mod credentials;
+mod targeted;
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -38,19 +38,19 @@ use tonic::codegen::{StdError, http};
 use tonic::transport::Endpoint;
 use tonic::{Response, Status};
 
-use self::targeted::Forwarding;
-pub(crate) use self::targeted::{TargetNodes, ClusterClient, cluster};
+pub(crate) use self::channel::Channel;
+use self::cluster_pin::ClusterPin;
+use self::credentials::Credentials;
+use self::dial::{ConnectErrorSlot, LazyConnection, LazyTls};
+use self::discovery::Discovery;
+pub(crate) use self::in_process::InProcessConnector;
 pub(crate) use self::liveness::LivenessMonitor;
 use self::liveness::keep_alive;
-pub(crate) use self::channel::Channel;
-use self::dial::{LazyConnection, ConnectErrorSlot, LazyTls};
-use self::cluster_pin::ClusterPin;
-pub(crate) use self::in_process::InProcessConnector;
-use self::discovery::Discovery;
 pub(crate) use self::nodes::NodeIndex;
 use self::nodes::NodeTable;
 use self::routes::Routes;
-use self::credentials::Credentials;
+use self::targeted::Forwarding;
+pub(crate) use self::targeted::{ClusterClient, TargetNodes, cluster};
 use crate::backoff::Backoff;
 use crate::fault::{self, ConnectError, Fault};
 use crate::node_errors::NodeErrors;
@@ -157,10 +157,16 @@ impl Client {
         let endpoints: Vec<String> =
             endpoints.iter().flat_map(|text| text.split(',')).map(|text| text.trim().to_owned()).collect();
         let endpoint_list = endpoints.join(", ");
-        let connections =
-            endpoints.iter().map(|text| NodeConnection::new(text, &options)).collect::<Result<Vec<_>, SdkError>>()?;
+        let connections = endpoints
+            .iter()
+            .map(|text| NodeConnection::new(text, &options))
+            .collect::<Result<Vec<_>, SdkError>>()?;
         let state = State {
-            scheme: if endpoints.iter().any(|text| text.starts_with(HTTPS_SCHEME)) { HTTPS_SCHEME } else { HTTP_SCHEME },
+            scheme: if endpoints.iter().any(|text| text.starts_with(HTTPS_SCHEME)) {
+                HTTPS_SCHEME
+            } else {
+                HTTP_SCHEME
+            },
             nodes: NodeTable::new(endpoints),
             connections,
             routes: Routes::default(),
@@ -246,7 +252,9 @@ impl Client {
         }
         let tenant = self.inner.own_tenant.get_or_try_init(|| async {
             match self.admin().who_am_i().await {
-                Ok(identity) => TenantName::new(identity.tenant.as_str()).map_err(|_| ambiguous_tenant_error(&identity)),
+                Ok(identity) => {
+                    TenantName::new(identity.tenant.as_str()).map_err(|_| ambiguous_tenant_error(&identity))
+                }
                 // This node predates tenants.
                 Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => Ok(TenantName::default()),
                 Err(error) => Err(error),
@@ -294,7 +302,11 @@ impl Client {
     }
 
     /// Makes an authentication failure retryable if the API key has changed since `authorization` was sent.
-    pub(crate) fn retry_if_key_rotated(&self, fault: Fault, authorization: Option<&http::HeaderValue>) -> Fault {
+    pub(crate) fn retry_if_key_rotated(
+        &self,
+        fault: Fault,
+        authorization: Option<&http::HeaderValue>,
+    ) -> Fault {
         match fault {
             Fault::Rejected(error)
                 if error.reason == Reason::Unauthenticated
@@ -357,7 +369,8 @@ impl Client {
     #[doc(alias = "last_error")]
     pub fn trouble(&self) -> Option<String> {
         let state = self.inner.state.lock();
-        let is_unresponsive = state.unresponsive_since.is_some_and(|since| since.elapsed() >= UNRESPONSIVE_AFTER);
+        let is_unresponsive =
+            state.unresponsive_since.is_some_and(|since| since.elapsed() >= UNRESPONSIVE_AFTER);
         let text = state.errors.last_rejection().map(str::to_owned).or_else(|| state.any_connect_error());
         let text = text.or_else(|| state.errors.best_message().map(str::to_owned));
         text.or_else(|| is_unresponsive.then(|| "no response".to_owned()))
@@ -397,7 +410,11 @@ impl Client {
             let state = self.inner.state.lock();
             let NodeConnection { endpoint, connect_error, .. } = &state.connections[node.0];
             let endpoint = endpoint.clone().initial_stream_window_size(window);
-            LazyConnection::new(&endpoint.initial_connection_window_size(window), state.transport_settings(), connect_error)
+            LazyConnection::new(
+                &endpoint.initial_connection_window_size(window),
+                state.transport_settings(),
+                connect_error,
+            )
         };
         self.with_credentials(dialed)
     }
@@ -452,7 +469,8 @@ impl Client {
             if state.nodes.begin_probe(leader, now) {
                 to_probe.push(leader);
             }
-            let avoided_until = state.nodes.avoided_until(leader).filter(|avoided_until| *avoided_until > now);
+            let avoided_until =
+                state.nodes.avoided_until(leader).filter(|avoided_until| *avoided_until > now);
             retry_at = retry_at.into_iter().chain(avoided_until).min();
             current
         };
@@ -548,7 +566,8 @@ impl Client {
             let node = self.current_node();
             let channel = self.shared_channel(node);
             // The last attempt starts at the deadline and still gets a short timeout.
-            let attempt_deadline = (Instant::now() + attempt_timeout).min(deadline.max(Instant::now() + LAST_ATTEMPT_TIMEOUT));
+            let attempt_deadline =
+                (Instant::now() + attempt_timeout).min(deadline.max(Instant::now() + LAST_ATTEMPT_TIMEOUT));
             let authorization = channel.authorization();
             let mut liveness = LivenessMonitor::new(channel.clone());
             let result = async {
@@ -564,7 +583,8 @@ impl Client {
                     return Ok(CallOutcome { value: response.into_inner(), retried });
                 }
                 Ok(Err(status)) => {
-                    let fault = self.retry_if_key_rotated(fault::classify_status(&status), authorization.as_ref());
+                    let fault =
+                        self.retry_if_key_rotated(fault::classify_status(&status), authorization.as_ref());
                     errors.record_failure(node, &fault);
                     fault
                 }
@@ -615,8 +635,11 @@ fn ambiguous_tenant_error(identity: &v1::WhoAmIResponse) -> SdkError {
     let tenants = identity.grants.iter().filter_map(|grant| Some(grant.resource.split_once('/')?.0));
     let tenants: BTreeSet<&str> = tenants.collect();
     let tenant_names: Vec<&str> = tenants.into_iter().collect();
-    let message =
-        format!("{} has access to several tenants; specify one of {}", identity.principal, tenant_names.join(", "));
+    let message = format!(
+        "{} has access to several tenants; specify one of {}",
+        identity.principal,
+        tenant_names.join(", ")
+    );
     ApiError::new(Reason::InvalidArgument, message).into()
 }
 
@@ -655,7 +678,10 @@ impl State {
     /// Returns a connection error that needs an operator. Once any node has responded, only errors with the client's
     /// own certificate count, since node errors may be transient, as during certificate rotation.
     fn blocking_error(&self, node: NodeIndex) -> Option<ConnectError> {
-        self.connections[node.0].connect_error.get().filter(|block| block.is_client_cert || !self.has_connected)
+        self.connections[node.0]
+            .connect_error
+            .get()
+            .filter(|block| block.is_client_cert || !self.has_connected)
     }
 
     /// Describes the connection error of any reachable node.

@@ -80,7 +80,9 @@ impl NodeTable {
 
     /// Returns the nodes that are believed to be reachable from here.
     pub(crate) fn reachable(&self) -> impl Iterator<Item = NodeIndex> {
-        (0..self.entries.len()).map(NodeIndex).filter(|node| self.entries[node.0].is_verified && !self.entries[node.0].is_removed)
+        (0..self.entries.len())
+            .map(NodeIndex)
+            .filter(|node| self.entries[node.0].is_verified && !self.entries[node.0].is_removed)
     }
 
     /// Whether more than one node is known and not removed.
@@ -113,7 +115,8 @@ impl NodeTable {
     /// Marks a probe as running and returns true if one is due. The caller must then run it and report the result.
     pub(crate) fn begin_probe(&mut self, node: NodeIndex, now: Instant) -> bool {
         let node = &mut self.entries[node.0];
-        let is_due = !node.is_verified && !node.is_probing && node.avoid_until.is_none_or(|until| now >= until);
+        let is_due =
+            !node.is_verified && !node.is_probing && node.avoid_until.is_none_or(|until| now >= until);
         node.is_probing |= is_due;
         is_due
     }
@@ -163,7 +166,8 @@ impl NodeTable {
 
     /// Returns the node whose backoff ends first, for when all have failed.
     fn earliest_retry(&self) -> NodeIndex {
-        let remaining = (0..self.entries.len()).filter(|index| self.entries[*index].is_verified && !self.entries[*index].is_removed);
+        let remaining = (0..self.entries.len())
+            .filter(|index| self.entries[*index].is_verified && !self.entries[*index].is_removed);
         remaining.min_by_key(|index| self.entries[*index].avoid_until).map_or(self.current, NodeIndex)
     }
 
@@ -191,7 +195,11 @@ impl NodeTable {
     }
 
     /// Applies the topology that `responder` reported. Returns the nodes whose endpoint is new or changed.
-    pub(crate) fn apply_topology(&mut self, responder: NodeIndex, topology: &GetTopologyResponse) -> Vec<NodeIndex> {
+    pub(crate) fn apply_topology(
+        &mut self,
+        responder: NodeIndex,
+        topology: &GetTopologyResponse,
+    ) -> Vec<NodeIndex> {
         self.entries[responder.0].id = Some(NodeId(topology.node));
         if self.entries[responder.0].is_seed {
             self.cluster_uuid.clone_from(&topology.cluster_uuid);
@@ -201,8 +209,9 @@ impl NodeTable {
         for row in rows() {
             let id = NodeId(row.id);
             let has_endpoint = |node: &NodeEntry| is_same_endpoint(&node.endpoint, &row.endpoint);
-            let index =
-                self.index_of(id).or_else(|| self.entries.iter().position(|n| n.is_seed && has_endpoint(n)).map(NodeIndex));
+            let index = self
+                .index_of(id)
+                .or_else(|| self.entries.iter().position(|n| n.is_seed && has_endpoint(n)).map(NodeIndex));
             let index = index.unwrap_or_else(|| {
                 self.entries.push(NodeEntry::new(row.endpoint.clone(), Some(id)));
                 changed.push(NodeIndex(self.entries.len() - 1));
@@ -260,9 +269,16 @@ mod tests {
         let mut nodes = NodeTable::new(["a:1".to_owned()]);
         let us = topology(1, &[(1, "us", "http://A:1/"), (2, "us", "b:1"), (9, "eu", "c:1")]);
         assert_eq!(nodes.apply_topology(NodeIndex(0), &us), [NodeIndex(1)]);
-        assert_eq!((nodes.index_of(NodeId(1)), nodes.index_of(NodeId(2))), (Some(NodeIndex(0)), Some(NodeIndex(1))));
+        assert_eq!(
+            (nodes.index_of(NodeId(1)), nodes.index_of(NodeId(2))),
+            (Some(NodeIndex(0)), Some(NodeIndex(1)))
+        );
         assert_eq!(nodes.index_of(NodeId(9)), None);
-        assert!(nodes.apply_topology(NodeIndex(1), &topology(2, &[(1, "us", "a:1"), (2, "us", "b:1")])).is_empty());
+        assert!(
+            nodes
+                .apply_topology(NodeIndex(1), &topology(2, &[(1, "us", "a:1"), (2, "us", "b:1")]))
+                .is_empty()
+        );
         // The node moves to another address and is later removed.
         assert_eq!(nodes.apply_topology(NodeIndex(0), &topology(1, &[(2, "us", "b:2")])), [NodeIndex(1)]);
         assert_eq!(nodes.endpoint(NodeIndex(1)), "b:2");
@@ -276,7 +292,8 @@ mod tests {
         let mut nodes = NodeTable::new(["a:1", "c:1"].map(str::to_owned));
         let rows = [(1, "us", "a:1"), (2, "us", "b:1"), (9, "eu", "c:1")];
         nodes.apply_topology(NodeIndex(0), &topology(1, &rows));
-        nodes.apply_topology(NodeIndex(1), &GetTopologyResponse { region: "eu".into(), ..topology(9, &rows) });
+        nodes
+            .apply_topology(NodeIndex(1), &GetTopologyResponse { region: "eu".into(), ..topology(9, &rows) });
         assert_eq!(nodes.index_of(NodeId(2)), Some(NodeIndex(2)));
     }
 
@@ -300,7 +317,10 @@ mod tests {
         assert!(nodes.begin_probe(discovered, now) && nodes.has_active_probe());
         assert!(!nodes.begin_probe(discovered, now), "once at a time");
         // Behind a port mapping, the address may belong to another node.
-        assert!(nodes.matches_identity(discovered, &GetTopologyResponse { node: 2, ..GetTopologyResponse::default() }));
+        assert!(nodes.matches_identity(
+            discovered,
+            &GetTopologyResponse { node: 2, ..GetTopologyResponse::default() }
+        ));
         for wrong in [
             GetTopologyResponse { node: 1, ..GetTopologyResponse::default() },
             GetTopologyResponse { node: 2, cluster_uuid: "another".into(), ..GetTopologyResponse::default() },

@@ -26,7 +26,9 @@ impl Routes {
         let (Some((origin, _)), Some(shards)) = (home, shards) else { return };
         for row in &shards.shards {
             let (Some(row_origin), Ok(number)) = (&row.origin, u16::try_from(row.number)) else { continue };
-            if (row_origin.region, row_origin.incarnation) != (u32::from(origin.region.0), u32::from(origin.incarnation.0)) {
+            if (row_origin.region, row_origin.incarnation)
+                != (u32::from(origin.region.0), u32::from(origin.incarnation.0))
+            {
                 continue;
             }
             let reported = (LeaderEpoch(row.epoch), row.leader.map(NodeId));

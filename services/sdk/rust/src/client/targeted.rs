@@ -103,7 +103,7 @@ impl TargetNodes {
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let position = self.cursor.load(Ordering::Relaxed);
-        let mut guard = RotationGuard { cursor: &self.cursor,  position, stays: false };
+        let mut guard = RotationGuard { cursor: &self.cursor, position, stays: false };
         let node = self.nodes[position % self.nodes.len()];
         let response = self.call_node(client, (via, channel), node, call).await;
         guard.stays = response.as_ref().err().is_none_or(|status| !is_retryable(status));
@@ -157,10 +157,13 @@ impl TargetNodes {
         let address = row.map(|row| row.endpoint).ok_or_else(|| {
             ApiError::new(Reason::NodeNotFound, format!("node {node} does not exist in this cluster"))
         })?;
-        let direct =
-            client.channel_to_address(&address, DIAL_TIMEOUT).map_err(|error| unreachable(error.to_string()))?;
-        let to_error = |status: Status| unreachable(format!("{address}: {}", fault::describe_status(&status)));
-        let responder = cluster(direct.clone()).get_topology(v1::GetTopologyRequest {}).await.map_err(to_error)?;
+        let direct = client
+            .channel_to_address(&address, DIAL_TIMEOUT)
+            .map_err(|error| unreachable(error.to_string()))?;
+        let to_error =
+            |status: Status| unreachable(format!("{address}: {}", fault::describe_status(&status)));
+        let responder =
+            cluster(direct.clone()).get_topology(v1::GetTopologyRequest {}).await.map_err(to_error)?;
         let responder = responder.get_ref().node;
         if responder != node.0 {
             return Err(unreachable(format!("{address} belongs to node {responder}")));

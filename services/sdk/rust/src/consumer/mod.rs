@@ -21,7 +21,7 @@ use tonic::codegen::http::HeaderValue;
 pub use self::latest::Latest;
 use self::resume::{Admission, ReadPosition};
 use crate::backoff::Backoff;
-use crate::client::{Client, MAX_MESSAGE_BYTES, NodeIndex, LivenessMonitor, events};
+use crate::client::{Client, LivenessMonitor, MAX_MESSAGE_BYTES, NodeIndex, events};
 use crate::fault::{self, Fault};
 use crate::stalls::{StallReporter, StalledTransactions};
 use crate::trace::Trace;
@@ -409,9 +409,10 @@ impl Consumer {
                     }
                     continue;
                 }
-                Some(Err(status)) => {
-                    self.client.retry_if_key_rotated(fault::classify_status(&status), subscription.authorization.as_ref())
-                }
+                Some(Err(status)) => self.client.retry_if_key_rotated(
+                    fault::classify_status(&status),
+                    subscription.authorization.as_ref(),
+                ),
                 None => Fault::transport("the server ended the subscription"),
             };
             self.on_failure(fault)?;
@@ -448,7 +449,8 @@ impl Consumer {
         let Some(subscription) = &mut self.subscription else { return };
         subscription.consumed_bytes += bytes;
         if subscription.consumed_bytes >= self.options.credit_bytes.div_ceil(4) {
-            let credit = v1::subscribe_request::Request::Credit(v1::Credit { bytes: subscription.consumed_bytes });
+            let credit =
+                v1::subscribe_request::Request::Credit(v1::Credit { bytes: subscription.consumed_bytes });
             if subscription.requests.try_send(v1::SubscribeRequest { request: Some(credit) }).is_ok() {
                 subscription.consumed_bytes = 0;
             }
@@ -481,7 +483,8 @@ impl Consumer {
             Some(Response::Gap(gap)) => {
                 let lane = lane(gap.lane.as_ref())?;
                 let new_range = self.resume.on_gap(lane, Offset(gap.first), Offset(gap.next))?;
-                Ok(new_range.map(|(first, next)| Received::Gap(Gap { lane, first, next, reason: gap.reason })))
+                Ok(new_range
+                    .map(|(first, next)| Received::Gap(Gap { lane, first, next, reason: gap.reason })))
             }
             Some(Response::Skipped(skipped)) => {
                 let lane = lane(skipped.lane.as_ref())?;
@@ -510,7 +513,8 @@ impl Consumer {
             Admission::From(first) => {
                 let damaged = |fault| ConsumeError::Damaged { lane, offset: base, fault };
                 let mut records = decode(batch.batch.clone(), &Limits::STORED).map_err(damaged)?;
-                let (events, first_offset) = (records.info().events, records.clone().next().map(|r| r.offset));
+                let (events, first_offset) =
+                    (records.info().events, records.clone().next().map(|r| r.offset));
                 if events != batch.events || first_offset != Some(base) {
                     return Err(ConsumeError::Protocol(format!(
                         "the batch does not match its description: expected {} events from offset {base} \
@@ -551,7 +555,8 @@ impl Consumer {
                     self.client.on_call_failed(node, Some(&fault));
                 }
                 let remaining = self.options.timeout - waited;
-                let delay = self.backoff.next().max(after.unwrap_or_default()).min(remaining.max(MIN_RETRY_DELAY));
+                let delay =
+                    self.backoff.next().max(after.unwrap_or_default()).min(remaining.max(MIN_RETRY_DELAY));
                 self.retry_at = Some(now + delay);
                 Ok(())
             }
@@ -649,7 +654,16 @@ impl Subscription {
         })
         .try_flatten();
         let responses = Box::pin(responses);
-        Self { node, responses, requests, liveness, opened_at: Instant::now(), authorization, has_responded: false, consumed_bytes: 0 }
+        Self {
+            node,
+            responses,
+            requests,
+            liveness,
+            opened_at: Instant::now(),
+            authorization,
+            has_responded: false,
+            consumed_bytes: 0,
+        }
     }
 
     /// Returns the next response, or an error if the node is unresponsive. Cancel-safe.

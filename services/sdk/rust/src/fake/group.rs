@@ -93,7 +93,10 @@ impl Group {
             self.members.insert(request.member.clone(), member);
             let owned: Vec<u32> = request.holds.iter().map(|claim| claim.partition).collect();
             for (partition, assignment) in (0..).zip(&mut self.assignments) {
-                if assignment.is_revoked && assignment.is_owned_by(&request.member) && !owned.contains(&partition) {
+                if assignment.is_revoked
+                    && assignment.is_owned_by(&request.member)
+                    && !owned.contains(&partition)
+                {
                     (assignment.member, assignment.is_revoked) = (None, false);
                 }
             }
@@ -124,7 +127,9 @@ impl Group {
         let predecessor = self.members.iter().find(|(name, member)| is_predecessor(name, member));
         let Some(predecessor) = predecessor.map(|(name, _)| name.clone()) else { return };
         self.members.remove(&predecessor);
-        for assignment in self.assignments.iter_mut().filter(|assignment| assignment.is_owned_by(&predecessor)) {
+        for assignment in
+            self.assignments.iter_mut().filter(|assignment| assignment.is_owned_by(&predecessor))
+        {
             (assignment.member, assignment.is_revoked) = (Some(request.member.clone()), false);
             (assignment.epoch, assignment.repeated_before) = (assignment.epoch + 1, Hlc(latest_hlc.0 + 1));
         }
@@ -142,7 +147,10 @@ impl Group {
     /// Balances partition counts to within one, moving as few partitions as possible.
     fn rebalance(&mut self) {
         let with_count = |member: &String| {
-            let retained = self.assignments.iter().filter(|assignment| assignment.is_owned_by(member) && !assignment.is_revoked);
+            let retained = self
+                .assignments
+                .iter()
+                .filter(|assignment| assignment.is_owned_by(member) && !assignment.is_revoked);
             (retained.count(), member.clone())
         };
         let mut members: Vec<(usize, String)> = self.members.keys().map(with_count).collect();
@@ -170,7 +178,8 @@ impl Group {
 
     /// Returns the partitions assigned to a member.
     pub(super) fn assigned(&self, member: &str) -> Vec<v1::AssignedPartition> {
-        let assignments = (0..).zip(&self.assignments).filter(|(_, assignment)| assignment.is_owned_by(member));
+        let assignments =
+            (0..).zip(&self.assignments).filter(|(_, assignment)| assignment.is_owned_by(member));
         let row = |(partition, assignment): (u32, &Assignment)| v1::AssignedPartition {
             partition,
             epoch: assignment.epoch,
@@ -259,6 +268,8 @@ pub(super) fn lag(events: u64) -> v1::GroupLag {
 
 /// Counts the events between two cursors, in one partition or in all.
 pub(super) fn events_between(from: &Cursor, to: &Cursor, partition_filter: Option<u32>) -> u64 {
-    let lanes = to.lanes().filter(|(lane, _)| partition_filter.is_none_or(|partition_filter| lane.partition.0 == partition_filter));
+    let lanes = to.lanes().filter(|(lane, _)| {
+        partition_filter.is_none_or(|partition_filter| lane.partition.0 == partition_filter)
+    });
     lanes.map(|(lane, next)| next.0.saturating_sub(from.next(lane.origin, lane.partition).0)).sum()
 }

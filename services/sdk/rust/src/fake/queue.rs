@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashSet};
 
 use bytes::Bytes;
 use meridian_types::{Cursor, Hlc, Lane, Offset};
-use meridian_wire::v1::get_queued_event_response::State as Place;
+use meridian_wire::v1::get_queued_event_response::State as EventState;
 use meridian_wire::v1::settlement::Outcome;
 use meridian_wire::{ApiError, Reason, v1};
 
@@ -144,7 +144,8 @@ impl Queue {
                 self.events.insert(self.last_event_id, queued);
             }
         }
-        let is_expired = |queued: &QueuedEvent| matches!(queued.state, State::Leased { until_ms } if until_ms <= now);
+        let is_expired =
+            |queued: &QueuedEvent| matches!(queued.state, State::Leased { until_ms } if until_ms <= now);
         let expired = self.events.iter().filter(|(_, queued)| is_expired(queued));
         let expired: Vec<u64> = expired.map(|(id, _)| *id).collect();
         for id in expired {
@@ -255,7 +256,7 @@ impl Queue {
         let is_match = |queued: &QueuedEvent| queued.lane == lane && queued.event.offset == offset.0;
         let Some((id, queued)) = self.events.iter().find(|(_, queued)| is_match(queued)) else {
             let is_ingested = offset < self.cursor.next(ORIGIN, lane.partition);
-            let state = if is_ingested { Place::Done } else { Place::Unspecified };
+            let state = if is_ingested { EventState::Done } else { EventState::Unspecified };
             return v1::GetQueuedEventResponse { state: state.into(), ..Default::default() };
         };
         let response = v1::GetQueuedEventResponse {
@@ -264,24 +265,25 @@ impl Queue {
             ..v1::GetQueuedEventResponse::default()
         };
         let is_earlier = |other: &QueuedEvent| !other.is_dead() && other.event.key == queued.event.key;
-        let earlier =
-            self.events.range(..*id).map(|(_, other)| other).find(|other| is_earlier(other));
+        let earlier = self.events.range(..*id).map(|(_, other)| other).find(|other| is_earlier(other));
         let earlier = earlier.filter(|_| self.settings.ordered_by_key && queued.event.key.is_some());
         match &queued.state {
-            State::Dead => v1::GetQueuedEventResponse { state: Place::Dead.into(), ..response },
+            State::Dead => v1::GetQueuedEventResponse { state: EventState::Dead.into(), ..response },
             State::Leased { until_ms } => v1::GetQueuedEventResponse {
-                state: Place::Leased.into(),
+                state: EventState::Leased.into(),
                 worker: queued.worker.clone(),
                 until_ms: *until_ms,
                 ..response
             },
-            State::Waiting { from_ms } if *from_ms > now => {
-                v1::GetQueuedEventResponse { state: Place::Delayed.into(), until_ms: *from_ms, ..response }
-            }
+            State::Waiting { from_ms } if *from_ms > now => v1::GetQueuedEventResponse {
+                state: EventState::Delayed.into(),
+                until_ms: *from_ms,
+                ..response
+            },
             State::Waiting { .. } => match earlier {
-                None => v1::GetQueuedEventResponse { state: Place::Waiting.into(), ..response },
+                None => v1::GetQueuedEventResponse { state: EventState::Waiting.into(), ..response },
                 Some(other) => v1::GetQueuedEventResponse {
-                    state: Place::BehindKey.into(),
+                    state: EventState::BehindKey.into(),
                     behind: Some(other.event.offset),
                     behind_lane: Some(other.lane.into()),
                     ..response

@@ -99,12 +99,18 @@ fn stream_key(stream_ref: Option<&v1::StreamRef>) -> StreamKey {
     stream_ref.map(|stream_ref| (stream_ref.tenant.clone(), stream_ref.stream.clone())).unwrap_or_default()
 }
 
-fn find_stream<'a>(streams: &'a BTreeMap<StreamKey, Stream>, stream_ref: Option<&v1::StreamRef>) -> Result<&'a Stream, ApiError> {
+fn find_stream<'a>(
+    streams: &'a BTreeMap<StreamKey, Stream>,
+    stream_ref: Option<&v1::StreamRef>,
+) -> Result<&'a Stream, ApiError> {
     streams.get(&stream_key(stream_ref)).ok_or_else(|| stream_not_found(stream_ref))
 }
 
 fn stream_not_found(stream_ref: Option<&v1::StreamRef>) -> ApiError {
-    ApiError::new(Reason::StreamNotFound, format!("stream {} does not exist; create it first", stream_key(stream_ref).1))
+    ApiError::new(
+        Reason::StreamNotFound,
+        format!("stream {} does not exist; create it first", stream_key(stream_ref).1),
+    )
 }
 
 fn group_not_found(name: &str) -> ApiError {
@@ -117,7 +123,11 @@ impl State {
     }
 
     /// Returns a stream after checking its ID, unless `id` is 0.
-    pub(super) fn stream_with_id(&self, stream_ref: Option<&v1::StreamRef>, id: u64) -> Result<&Stream, ApiError> {
+    pub(super) fn stream_with_id(
+        &self,
+        stream_ref: Option<&v1::StreamRef>,
+        id: u64,
+    ) -> Result<&Stream, ApiError> {
         let stream = self.stream(stream_ref)?;
         if id != 0 && id != stream.id().0 {
             let message = "the stream was deleted and created again";
@@ -168,7 +178,8 @@ impl State {
             return Err(ApiError::new(Reason::BadPartitionCount, "the partition count cannot be reduced"));
         }
         let stream_ref = request.stream.as_ref();
-        let stream = self.streams.get_mut(&stream_key(stream_ref)).ok_or_else(|| stream_not_found(stream_ref))?;
+        let stream =
+            self.streams.get_mut(&stream_key(stream_ref)).ok_or_else(|| stream_not_found(stream_ref))?;
         if request.expected_version != 0 && request.expected_version != stream.row.version {
             return Err(ApiError::new(Reason::VersionConflict, "the stream is not at the expected version"));
         }
@@ -207,7 +218,8 @@ impl State {
             let message = format!("{required} regions are required, but the fake bus has only one");
             return Err(ApiError::new(Reason::DurabilityUnavailable, message));
         }
-        let stream = self.streams.get_mut(&stream_key(stream_ref)).ok_or_else(|| stream_not_found(stream_ref))?;
+        let stream =
+            self.streams.get_mut(&stream_key(stream_ref)).ok_or_else(|| stream_not_found(stream_ref))?;
         let published = stream.publish(request, hlc)?;
         (self.hlc, self.changes) = (hlc, self.changes + 1);
         Ok(published)
@@ -222,7 +234,10 @@ impl State {
         now: u64,
     ) -> Result<(), ApiError> {
         self.hlc = self.hlc.tick(Timestamp(now));
-        self.streams.get_mut(&stream_key(of)).ok_or_else(|| stream_not_found(of))?.mirror(lane, batch, self.hlc)
+        self.streams
+            .get_mut(&stream_key(of))
+            .ok_or_else(|| stream_not_found(of))?
+            .mirror(lane, batch, self.hlc)
     }
 
     /// Logs a call in the hooks. Returns whether there are hooks.
@@ -337,7 +352,10 @@ impl State {
 
     /// Lists the groups and queues of one stream, or of all.
     pub(super) fn list(&mut self, stream_ref: Option<&v1::StreamRef>, now: u64) -> Vec<v1::GroupSummary> {
-        let is_selected = |row: &v1::Stream| stream_ref.is_none_or(|stream_ref| stream_ref.stream.is_empty()) || row.name.as_ref() == stream_ref;
+        let is_selected = |row: &v1::Stream| {
+            stream_ref.is_none_or(|stream_ref| stream_ref.stream.is_empty())
+                || row.name.as_ref() == stream_ref
+        };
         let rows = self.streams.values().map(|stream| &stream.row).filter(|row| is_selected(row));
         let streams: Vec<(StreamId, Option<v1::StreamRef>)> =
             rows.map(|row| (StreamId(row.id), row.name.clone())).collect();
@@ -385,7 +403,11 @@ impl State {
         Ok((before, to))
     }
 
-    pub(super) fn delete_group(&mut self, stream_ref: Option<&v1::StreamRef>, name: &str) -> Result<(), ApiError> {
+    pub(super) fn delete_group(
+        &mut self,
+        stream_ref: Option<&v1::StreamRef>,
+        name: &str,
+    ) -> Result<(), ApiError> {
         let key = (find_stream(&self.streams, stream_ref)?.id(), name.to_owned());
         match (self.groups.get(&key), self.queues.get(&key)) {
             (Some(group), _) => group.ensure_no_members()?,
@@ -410,7 +432,8 @@ impl State {
         if self.groups.contains_key(&key) {
             return Err(not_a_queue(name));
         }
-        let settings = effective_settings(settings, stream_ref.map_or("", |stream_ref| &stream_ref.stream), name)?;
+        let settings =
+            effective_settings(settings, stream_ref.map_or("", |stream_ref| &stream_ref.stream), name)?;
         let existed = match self.queues.get_mut(&key) {
             Some(queue) => {
                 queue.settings = settings.clone();
@@ -491,7 +514,8 @@ impl State {
                 key: format!("meridian-dead-{key}"),
                 value: Some(value.into()),
             });
-            let original_headers = event.headers.into_iter().map(|header| Header { key: header.key, value: header.value });
+            let original_headers =
+                event.headers.into_iter().map(|header| Header { key: header.key, value: header.value });
             let event = Event {
                 key: event.key,
                 value: event.value,

@@ -42,7 +42,8 @@ struct Session {
 
 impl Log {
     fn append(&mut self, batch: Bytes, events: u32, hlc: Hlc) {
-        let stored = StoredBatch { base: self.end, events, hlc, bytes: stamped(batch, self.end, LogEpoch(1)) };
+        let stored =
+            StoredBatch { base: self.end, events, hlc, bytes: stamped(batch, self.end, LogEpoch(1)) };
         self.end = stored.end();
         self.batches.push(stored);
     }
@@ -197,11 +198,14 @@ impl Stream {
 
     /// Returns the earliest stored batch after `next` and advances `next` past it. An empty `partitions` means all.
     pub(super) fn next_batch(&self, next: &mut Cursor, partitions: &[u32]) -> Option<v1::Batch> {
-        let logs =
-            self.logs.iter().filter(|((partition, _), _)| partitions.is_empty() || partitions.contains(&partition.0));
+        let logs = self
+            .logs
+            .iter()
+            .filter(|((partition, _), _)| partitions.is_empty() || partitions.contains(&partition.0));
         let candidates = logs.filter_map(|(&(partition, origin), log)| {
             let next_offset = next.next(origin, partition);
-            let stored = log.batches.get(log.batches.partition_point(|stored| stored.end() <= next_offset))?;
+            let stored =
+                log.batches.get(log.batches.partition_point(|stored| stored.end() <= next_offset))?;
             Some((Lane { stream: self.id(), partition, origin }, next_offset, stored))
         });
         let (lane, next_offset, stored) = candidates.min_by_key(|(.., stored)| stored.hlc)?;

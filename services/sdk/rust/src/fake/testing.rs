@@ -72,11 +72,13 @@ impl FakeBus {
 
     /// Flips a bit in each stored batch for whose lane and base offset `filter` returns true.
     pub fn corrupt(&self, filter: impl Fn(Lane, Offset) -> bool) {
-        self.region.with_state(|state, _| state.streams.values_mut().for_each(|stream| stream.corrupt(&filter)));
+        self.region
+            .with_state(|state, _| state.streams.values_mut().for_each(|stream| stream.corrupt(&filter)));
     }
 
     /// Expires the sessions of all producers.
     pub fn expire_producers(&self) {
-        self.region.with_state(|state, _| state.streams.values_mut().for_each(|stream| stream.expire_producers()));
+        self.region
+            .with_state(|state, _| state.streams.values_mut().for_each(|stream| stream.expire_producers()));
     }
 }

@@ -165,7 +165,8 @@ impl GroupConsumer {
             if session.is_stopped() {
                 return Ok(None);
             }
-            let (notification, version) = session.with_member(|member, _| (member.next_notification(), member.version()));
+            let (notification, version) =
+                session.with_member(|member, _| (member.next_notification(), member.version()));
             if let Some(notification) = notification {
                 if let Some(item) = self.dispatch(notification)? {
                     return Ok(Some(item));
@@ -305,7 +306,8 @@ impl GroupConsumer {
                 credit_bytes: self.options.credit_bytes,
                 ..ConsumerOptions::default()
             };
-            let reader = self.client.consumer(&self.stream, options)?.with_assigned_partition_count(stream_partitions);
+            let reader =
+                self.client.consumer(&self.stream, options)?.with_assigned_partition_count(stream_partitions);
             self.reader = Some(reader.only_partitions(partitions).with_stall_reporter(self.stalls.clone()));
         } else {
             self.stalls.report(Vec::new());

@@ -243,7 +243,9 @@ impl Member {
                 self.next_heartbeat = now + MIN_HEARTBEAT_GAP;
                 self.apply_assignment(assignment);
             }
-            Input::HeartbeatFailed { heartbeat_id, error } if self.is_awaiting(heartbeat_id) => self.on_heartbeat_failed(error, now),
+            Input::HeartbeatFailed { heartbeat_id, error } if self.is_awaiting(heartbeat_id) => {
+                self.on_heartbeat_failed(error, now)
+            }
             // Ignore late results of a superseded heartbeat or an ended membership.
             Input::HeartbeatAcked { .. } | Input::HeartbeatFailed { .. } => {}
             Input::CommitEnded(outcome) => self.on_commit_ended(outcome, now),
@@ -284,7 +286,11 @@ impl Member {
         let auto_commits = self.config.commit_interval.is_some() && !self.is_committing;
         let commit = auto_commits.then_some(self.next_commit.max(self.commit_retry_at));
         let finish = (self.has_finished() && !self.is_committing).then_some(self.commit_retry_at);
-        [heartbeat, session, handling, commit, finish].into_iter().flatten().min().unwrap_or(now + IDLE_WAKEUP)
+        [heartbeat, session, handling, commit, finish]
+            .into_iter()
+            .flatten()
+            .min()
+            .unwrap_or(now + IDLE_WAKEUP)
     }
 
     fn is_awaiting(&self, heartbeat_id: u64) -> bool {
@@ -294,8 +300,15 @@ impl Member {
     fn heartbeat(&mut self, leaves: bool) -> Heartbeat {
         self.heartbeat_id += 1;
         self.heartbeat_in_flight = true;
-        let wait = if self.session_renewed_at.is_none() { Duration::ZERO } else { self.config.session_timeout / 3 };
-        Heartbeat { id: self.heartbeat_id, generation: self.generation, owned: self.owned_epochs(), wait, leaves }
+        let wait =
+            if self.session_renewed_at.is_none() { Duration::ZERO } else { self.config.session_timeout / 3 };
+        Heartbeat {
+            id: self.heartbeat_id,
+            generation: self.generation,
+            owned: self.owned_epochs(),
+            wait,
+            leaves,
+        }
     }
 
     fn owned_epochs(&self) -> Vec<(Partition, u64)> {
@@ -535,14 +548,17 @@ impl Member {
         let owned = self.owned.get_mut(&lane.partition)?;
         owned.offsets.entry(lane.origin).or_default().delivered = next;
         self.last_delivered = Some(lane);
-        let may_be_repeated = hlc < owned.repeated_before || owned.repeated_region == Some(lane.origin.region);
+        let may_be_repeated =
+            hlc < owned.repeated_before || owned.repeated_region == Some(lane.origin.region);
         Some(DeliveryInfo { epoch: owned.epoch, may_be_repeated })
     }
 
     /// Records that the application has finished with revoked partitions.
     pub(super) fn finish(&mut self, partitions: &[Partition]) {
         for partition in partitions {
-            if let Some(owned) = self.owned.get_mut(partition).filter(|owned| owned.state == PartitionState::Revoked) {
+            if let Some(owned) =
+                self.owned.get_mut(partition).filter(|owned| owned.state == PartitionState::Revoked)
+            {
                 owned.state = PartitionState::Finished;
             }
         }
@@ -590,7 +606,9 @@ impl Member {
         let mut epochs = Vec::new();
         for (&partition, owned) in self.owned.iter().filter(|(_, owned)| !owned.is_committed()) {
             epochs.push((partition, owned.epoch));
-            for (&origin, offsets) in owned.offsets.iter().filter(|(_, offsets)| offsets.processed > offsets.committed) {
+            for (&origin, offsets) in
+                owned.offsets.iter().filter(|(_, offsets)| offsets.processed > offsets.committed)
+            {
                 cursor.set(origin, partition, offsets.processed);
             }
         }

@@ -6,7 +6,10 @@ use meridian_types::{Cursor, Hlc, Lane, Offset, Origin, Partition, RegionId, Str
 use meridian_wire::{ApiError, Reason};
 
 use super::GroupError;
-use super::member::{AssignedPartition, Assignment, Heartbeat, CommitOutcome, Effect, Input, Member, Notification, MemberConfig};
+use super::member::{
+    AssignedPartition, Assignment, CommitOutcome, Effect, Heartbeat, Input, Member, MemberConfig,
+    Notification,
+};
 use crate::SdkError;
 
 const STREAM: StreamId = StreamId(9);
@@ -44,7 +47,8 @@ struct Fixture {
 impl Fixture {
     fn new(commit_interval: Option<Duration>) -> Self {
         let now = Instant::now();
-        let config = MemberConfig { session_timeout: SESSION_TIMEOUT, max_handling: 6 * SECOND, commit_interval };
+        let config =
+            MemberConfig { session_timeout: SESSION_TIMEOUT, max_handling: 6 * SECOND, commit_interval };
         Self { member: Member::new(config, now), now }
     }
 
@@ -52,8 +56,13 @@ impl Fixture {
     fn joined(partitions: &[u32]) -> Self {
         let mut fixture = Self::new(Some(5 * SECOND));
         let heartbeat = fixture.next_heartbeat();
-        assert_eq!((heartbeat.generation, heartbeat.wait), (0, Duration::ZERO), "the first is answered at once");
-        let rows: Vec<AssignedPartition> = partitions.iter().map(|partition| assigned(*partition, 1)).collect();
+        assert_eq!(
+            (heartbeat.generation, heartbeat.wait),
+            (0, Duration::ZERO),
+            "the first is answered at once"
+        );
+        let rows: Vec<AssignedPartition> =
+            partitions.iter().map(|partition| assigned(*partition, 1)).collect();
         fixture.respond(heartbeat.id, 1, &rows);
         let expected = partitions.iter().copied().map(Partition).collect();
         assert_eq!(fixture.notifications(), [Notification::Assigned(expected)]);
@@ -85,7 +94,13 @@ impl Fixture {
         self.respond_for_stream(STREAM, heartbeat, generation, partitions)
     }
 
-    fn respond_for_stream(&mut self, stream: StreamId, heartbeat: u64, generation: u64, rows: &[AssignedPartition]) -> Vec<Effect> {
+    fn respond_for_stream(
+        &mut self,
+        stream: StreamId,
+        heartbeat: u64,
+        generation: u64,
+        rows: &[AssignedPartition],
+    ) -> Vec<Effect> {
         let mut cursor = Cursor::start(stream);
         for row in rows {
             cursor.set(lane(0).origin, row.partition, Offset(10));
@@ -253,7 +268,10 @@ fn revoked_partition_can_be_lost_before_release() {
     fixture.advance(SECOND);
     let heartbeat = fixture.next_heartbeat();
     fixture.respond(heartbeat.id, 3, &[assigned(0, 1)]);
-    assert_eq!(fixture.notifications(), [Notification::Revoked(vec![Partition(1)]), Notification::Lost(vec![Partition(1)])]);
+    assert_eq!(
+        fixture.notifications(),
+        [Notification::Revoked(vec![Partition(1)]), Notification::Lost(vec![Partition(1)])]
+    );
     fixture.member.on_poll(fixture.now);
     fixture.member.finish(&[Partition(1)]);
     assert_eq!((fixture.pending_commit(), fixture.step(Input::Tick)), (vec![], vec![]));
@@ -267,7 +285,10 @@ fn new_epoch_resets_partition() {
     fixture.advance(SECOND);
     let heartbeat = fixture.next_heartbeat();
     fixture.respond(heartbeat.id, 4, &[assigned(0, 3)]);
-    assert_eq!(fixture.notifications(), [Notification::Lost(vec![Partition(0)]), Notification::Assigned(vec![Partition(0)])]);
+    assert_eq!(
+        fixture.notifications(),
+        [Notification::Lost(vec![Partition(0)]), Notification::Assigned(vec![Partition(0)])]
+    );
     assert_eq!(fixture.read_positions(), [(0, 10)]);
     assert!(!fixture.member.mark_processed(lane(0), 1, Offset(15)), "that event was of the time before");
     fixture.member.on_poll(fixture.now);
@@ -281,7 +302,10 @@ fn recreated_stream_starts_at_group_position() {
     fixture.advance(SECOND);
     let heartbeat = fixture.next_heartbeat();
     fixture.respond_for_stream(StreamId(10), heartbeat.id, 2, &[assigned(0, 1)]);
-    assert_eq!(fixture.notifications(), [Notification::Lost(vec![Partition(0)]), Notification::Assigned(vec![Partition(0)])]);
+    assert_eq!(
+        fixture.notifications(),
+        [Notification::Lost(vec![Partition(0)]), Notification::Assigned(vec![Partition(0)])]
+    );
     assert_eq!(fixture.read_positions(), [(0, 10)]);
     assert_eq!(fixture.member.read_plan().unwrap().from.stream, StreamId(10));
     assert!(!fixture.member.mark_processed(lane(0), 1, Offset(15)), "an event of the old stream");
@@ -344,7 +368,11 @@ fn stuck_application_loses_partitions_and_can_rejoin() {
     fixture.respond(heartbeat.id, 1, &[assigned(0, 1)]);
     fixture.advance(5 * SECOND);
     let effects = fixture.step(Input::Tick);
-    assert_eq!(effects, [Effect::Notify], "it goes without a word: what it does now may come again elsewhere");
+    assert_eq!(
+        effects,
+        [Effect::Notify],
+        "it goes without a word: what it does now may come again elsewhere"
+    );
     let error = GroupError::HandledTooLong { allowed: 6 * SECOND };
     assert_eq!(fixture.notifications(), [Notification::Lost(vec![Partition(0)]), Notification::Ended(error)]);
     fixture.advance(SECOND);

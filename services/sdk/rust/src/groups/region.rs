@@ -46,8 +46,9 @@ impl RegionPin {
         }
         let topology = self.topology(node, channel.clone()).await?;
         let home = self.home.lock().clone();
-        let is_first =
-            |row: &v1::Node| row.region == topology.region && strip_scheme(&row.endpoint) == strip_scheme(first);
+        let is_first = |row: &v1::Node| {
+            row.region == topology.region && strip_scheme(&row.endpoint) == strip_scheme(first)
+        };
         let is_home = match &home {
             Some(home) => *home == topology.region,
             None => node == NodeIndex(0) || topology.nodes.iter().any(is_first),

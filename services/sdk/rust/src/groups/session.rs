@@ -14,7 +14,9 @@ use tokio::sync::Notify;
 use tonic::{Response, Status};
 use uuid::Uuid;
 
-use super::member::{AssignedPartition, Assignment, Heartbeat, CommitOutcome, Effect, Input, Member, MemberConfig};
+use super::member::{
+    AssignedPartition, Assignment, CommitOutcome, Effect, Heartbeat, Input, Member, MemberConfig,
+};
 use super::region::RegionPin;
 use super::{GroupError, GroupOptions, options};
 use crate::SdkError;
@@ -163,7 +165,9 @@ impl Session {
             };
             for effect in effects {
                 match effect {
-                    Effect::Heartbeat(next_heartbeat) => heartbeat = Some(Arc::clone(&self).heartbeat(next_heartbeat).boxed()),
+                    Effect::Heartbeat(next_heartbeat) => {
+                        heartbeat = Some(Arc::clone(&self).heartbeat(next_heartbeat).boxed())
+                    }
                     Effect::Commit => commit = Some(Arc::clone(&self).auto_commit().boxed()),
                     Effect::Notify => self.signal.notify.notify_one(),
                 }
@@ -297,7 +301,8 @@ impl Session {
         };
         let attempt =
             |(node, channel): (NodeIndex, Channel)| self.send_commit(node, channel, request.clone()).boxed();
-        let response = self.client.call_with_node(self.client.options().attempt_timeout, attempt).await?.value;
+        let response =
+            self.client.call_with_node(self.client.options().attempt_timeout, attempt).await?.value;
         let lost: Vec<Partition> = response.lost.into_iter().map(Partition).collect();
         self.member.lock().on_committed(&pending, &lost);
         self.wake_task();
@@ -307,7 +312,11 @@ impl Session {
     /// Sends the final heartbeat. If it fails, the other members wait for the session to expire.
     pub(super) async fn leave(self: Arc<Self>) {
         if let Err(error) = Arc::clone(&self).send_final_heartbeat().await {
-            tracing::warn!(group = self.request_template.group, error, "failed to send the request to leave the group");
+            tracing::warn!(
+                group = self.request_template.group,
+                error,
+                "failed to send the request to leave the group"
+            );
         }
     }
 

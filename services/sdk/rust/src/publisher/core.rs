@@ -12,8 +12,8 @@
 //! Failover to another region has its own rules, in `failover`.
 
 mod failover;
-mod repartition;
 mod recreated;
+mod repartition;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -21,17 +21,17 @@ use std::time::{Duration, Instant};
 
 use meridian_batch::{Codec, Event, Sequence};
 use meridian_types::{Hlc, Lane, Offset, ProducerEpoch, ProducerId, StreamId, partition_for_key};
-use meridian_wire::v1::publish_batches_response::Result as Answer;
+use meridian_wire::v1::publish_batches_response::Result as BatchOutcome;
 use meridian_wire::v1::{PublishBatchesRequest, PublishBatchesResponse, PublishedBatch, StreamRef};
 use meridian_wire::{ApiError, Reason};
 use rand::rngs::StdRng;
 
-use super::error::{PublishError, Stored};
-use super::partition::{DroppedBatch, Partition, Session, BatchState, stored_after_attempts};
-use super::receipt::Waiters;
 use super::buffer_pool::BufferPool;
 use super::durability::DurabilityRequirement;
-use crate::backoff::{jitter, exponential_delay};
+use super::error::{PublishError, Stored};
+use super::partition::{BatchState, DroppedBatch, Partition, Session, stored_after_attempts};
+use super::receipt::Waiters;
+use crate::backoff::{exponential_delay, jitter};
 use crate::client::NodeIndex;
 use crate::fault::{self, Fault};
 use crate::node_errors::NodeErrors;
@@ -309,7 +309,9 @@ impl<W: Waiters> Core<W> {
     /// Whether [`Core::next_request`] would return a request for `node`.
     pub(crate) fn can_send(&self, now: Instant, node: NodeIndex) -> bool {
         let ready = |p: &Partition<W>| p.target() == node && p.is_ready(now, self.session.as_ref());
-        self.fatal_error.is_none() && self.connections.contains_key(&node) && self.partitions.iter().any(ready)
+        self.fatal_error.is_none()
+            && self.connections.contains_key(&node)
+            && self.partitions.iter().any(ready)
     }
 
     /// Takes the next request to send to `node`.
@@ -338,8 +340,10 @@ impl<W: Waiters> Core<W> {
                     let request_id = self.next_request;
                     self.next_request += 1;
                     let sequence = batch.sequence;
-                    self.attempts
-                        .insert(request_id, Attempt { node, partition: index, sequence, is_abandoned: false });
+                    self.attempts.insert(
+                        request_id,
+                        Attempt { node, partition: index, sequence, is_abandoned: false },
+                    );
                     return Some(PublishBatchesRequest {
                         request_id,
                         stream: Some(self.settings.stream.clone()),
@@ -387,7 +391,9 @@ impl<W: Waiters> Core<W> {
 
     /// Undoes the attempts of a connection whose requests never reached the node.
     pub(crate) fn mark_never_sent(&mut self, node: NodeIndex) {
-        for attempt in self.attempts.values_mut().filter(|attempt| attempt.node == node && !attempt.is_abandoned) {
+        for attempt in
+            self.attempts.values_mut().filter(|attempt| attempt.node == node && !attempt.is_abandoned)
+        {
             // Ensure that no attempt is undone twice.
             attempt.is_abandoned = true;
             let window = &mut self.partitions[attempt.partition].window;
@@ -460,7 +466,7 @@ impl<W: Waiters> Core<W> {
         let BatchState::Sent { was_oldest } = batch.state else { return };
         let (events, tries) = (batch.events, batch.attempts);
         let error = match response.result {
-            Some(Answer::Published(published)) => match parse_ack(&published, index, events) {
+            Some(BatchOutcome::Published(published)) => match parse_ack(&published, index, events) {
                 Ok(position) => {
                     let waiters = partition.acknowledge(sequence, &mut self.spare);
                     self.last_progress = now;
@@ -473,7 +479,7 @@ impl<W: Waiters> Core<W> {
                 }
                 Err(text) => return self.fail_all(now, PublishError::Protocol(text)),
             },
-            Some(Answer::Error(error)) => error,
+            Some(BatchOutcome::Error(error)) => error,
             None => {
                 return self.fail_all(now, PublishError::Protocol("a response has no result".to_owned()));
             }
@@ -514,7 +520,8 @@ impl<W: Waiters> Core<W> {
                 return self.schedule_retry(now, index, error.retry_after, error.to_string());
             }
             Fault::Rejected(error)
-                if error.reason == Reason::PartitionsChanged && (self.is_repartitioning || self.recreated.is_some()) =>
+                if error.reason == Reason::PartitionsChanged
+                    && (self.is_repartitioning || self.recreated.is_some()) =>
             {
                 return partition.return_from(sequence);
             }
@@ -533,7 +540,8 @@ impl<W: Waiters> Core<W> {
     /// Resends a partition's batches after a backoff.
     fn schedule_retry(&mut self, now: Instant, index: usize, after: Option<Duration>, text: String) {
         let partition = &mut self.partitions[index];
-        let delay = exponential_delay(self.settings.min_backoff, self.settings.max_backoff, partition.rejections);
+        let delay =
+            exponential_delay(self.settings.min_backoff, self.settings.max_backoff, partition.rejections);
         partition.rejections = partition.rejections.saturating_add(1);
         let delay = jitter(delay, &mut self.rng).max(after.unwrap_or_default());
         partition.rewind(now + delay);
@@ -550,7 +558,11 @@ impl<W: Waiters> Core<W> {
             let error = first.take().unwrap_or_else(|| PublishError::Abandoned {
                 earlier: Arc::clone(&earlier),
                 // The server accepts no sequence after a rejected one.
-                stored: if earlier.stored() == Stored::No { Stored::No } else { stored_after_attempts(attempts) },
+                stored: if earlier.stored() == Stored::No {
+                    Stored::No
+                } else {
+                    stored_after_attempts(attempts)
+                },
             });
             self.resolve(waiters, events, Err(error));
         }
@@ -566,7 +578,8 @@ impl<W: Waiters> Core<W> {
         let progress = (self.pending > 0).then(|| self.last_progress + self.settings.progress_timeout);
         let probe = self.connections.values().filter_map(Connection::probe_at).min();
         let pauses = self.partitions.iter().filter_map(Partition::wakes_at).min();
-        let moves = self.partitions.iter().filter_map(Partition::moving_since).min().map(|at| at + OLD_LEADER_GRACE);
+        let moves =
+            self.partitions.iter().filter_map(Partition::moving_since).min().map(|at| at + OLD_LEADER_GRACE);
         [progress, probe, pauses, moves].into_iter().flatten().min()
     }
 
@@ -594,20 +607,30 @@ impl<W: Waiters> Core<W> {
             .map(|batch| u64::from(batch.events))
             .sum();
         let last = self.errors.best_message().unwrap_or("no response").to_owned();
-        let error = PublishError::Stalled { waited, events: self.pending, sent, last, stored: Stored::Unknown };
+        let error =
+            PublishError::Stalled { waited, events: self.pending, sent, last, stored: Stored::Unknown };
         self.fail_all(now, error);
     }
 
     /// Stops waiting for former leaders that have not responded, so that their batches are resent to the new ones.
     fn abandon_old_leaders(&mut self, now: Instant) {
-        let slow_nodes: Vec<NodeIndex> =
-            self.connections.iter().filter(|(_, connection)| connection.is_slow(now)).map(|(node, _)| *node).collect();
+        let slow_nodes: Vec<NodeIndex> = self
+            .connections
+            .iter()
+            .filter(|(_, connection)| connection.is_slow(now))
+            .map(|(node, _)| *node)
+            .collect();
         for (index, partition) in self.partitions.iter_mut().enumerate() {
             let is_on_slow_node = slow_nodes.iter().any(|node| partition.has_in_flight_at(*node));
-            if partition.moving_since().is_some_and(|since| is_on_slow_node || now >= since + OLD_LEADER_GRACE) {
+            if partition
+                .moving_since()
+                .is_some_and(|since| is_on_slow_node || now >= since + OLD_LEADER_GRACE)
+            {
                 partition.on_disconnected();
                 let attempts = self.attempts.values_mut();
-                attempts.filter(|attempt| attempt.partition == index).for_each(|attempt| attempt.is_abandoned = true);
+                attempts
+                    .filter(|attempt| attempt.partition == index)
+                    .for_each(|attempt| attempt.is_abandoned = true);
                 self.needs_wake = true;
             }
         }
@@ -624,9 +647,13 @@ impl<W: Waiters> Core<W> {
         for index in 0..self.partitions.len() {
             for DroppedBatch { waiters, events, attempts } in self.partitions[index].drop_all(now) {
                 let error = match error.clone() {
-                    PublishError::Stalled { waited, events, sent, last, .. } => {
-                        PublishError::Stalled { waited, events, sent, last, stored: stored_after_attempts(attempts) }
-                    }
+                    PublishError::Stalled { waited, events, sent, last, .. } => PublishError::Stalled {
+                        waited,
+                        events,
+                        sent,
+                        last,
+                        stored: stored_after_attempts(attempts),
+                    },
                     error if error.stored() == Stored::No && attempts > 0 => {
                         PublishError::Abandoned { earlier: Arc::clone(&earlier), stored: Stored::Unknown }
                     }

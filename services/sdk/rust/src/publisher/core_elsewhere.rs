@@ -150,12 +150,14 @@ fn random_failover_loses_nothing_and_duplicates_only_if_allowed() {
                         responses.push((request, result));
                     }
                 }
-                8..10 if !responses.is_empty() => match responses.remove(rng.random_range(0..responses.len())) {
-                    (request, Ok((offset, duplicate))) => {
-                        fixture.core.on_response(fixture.now, ack_response(&request, offset, duplicate));
+                8..10 if !responses.is_empty() => {
+                    match responses.remove(rng.random_range(0..responses.len())) {
+                        (request, Ok((offset, duplicate))) => {
+                            fixture.core.on_response(fixture.now, ack_response(&request, offset, duplicate));
+                        }
+                        (request, Err(reason)) => fixture.reject(&request, reason),
                     }
-                    (request, Err(reason)) => fixture.reject(&request, reason),
-                },
+                }
                 10 => {
                     if let Some((region, request)) = orphaned.pop_front() {
                         let _ = regions[region].append(&request);
@@ -198,7 +200,9 @@ fn random_failover_loses_nothing_and_duplicates_only_if_allowed() {
             let count = store_counts.get(&event).copied().unwrap_or_default();
             let is_valid = match &error {
                 None => count == 1 || allow_duplicates && count == 2,
-                Some(PublishError::Stalled { stored: Stored::Unknown, .. }) => !allow_duplicates && count <= 1,
+                Some(PublishError::Stalled { stored: Stored::Unknown, .. }) => {
+                    !allow_duplicates && count <= 1
+                }
                 Some(_) => false,
             };
             assert!(is_valid, "seed {seed}: event {event} is stored {count} times after {error:?}");

@@ -20,7 +20,7 @@ fn response(
         }
         Err(reason) => PublishBatchesResponse {
             request_id: request.request_id,
-            result: Some(Answer::Error(ApiError::new(reason, "because").into())),
+            result: Some(BatchOutcome::Error(ApiError::new(reason, "because").into())),
             partitions,
         },
     }
@@ -33,8 +33,11 @@ fn event(number: u64, key: Option<u64>) -> Event {
 }
 
 fn key_that_moves(from: u32, to: u32) -> u64 {
-    let partition_of = |key: u64, partition_count| partition_for_key(format!("key{key}").as_bytes(), partition_count);
-    (0..).find(|key| partition_of(*key, from) != partition_of(*key, to)).expect("some key changes its partition")
+    let partition_of =
+        |key: u64, partition_count| partition_for_key(format!("key{key}").as_bytes(), partition_count);
+    (0..)
+        .find(|key| partition_of(*key, from) != partition_of(*key, to))
+        .expect("some key changes its partition")
 }
 
 #[test]
@@ -45,7 +48,10 @@ fn remaps_rejected_and_queued_events_in_order() {
     fixture.core.on_connected(fixture.now, NODE);
     let key = key_that_moves(2, 8);
     let push = |fixture: &mut Harness| {
-        fixture.core.push(fixture.now, &event(fixture.next_event, Some(key)), None, fixture.next_event).unwrap();
+        fixture
+            .core
+            .push(fixture.now, &event(fixture.next_event, Some(key)), None, fixture.next_event)
+            .unwrap();
         fixture.next_event += 1;
     };
     (0..4).for_each(|_| push(&mut fixture));
@@ -101,7 +107,8 @@ fn keeps_explicit_partition_and_accepts_new_one() {
     assert!(fixture.send().is_empty(), "one is under way");
     fixture.core.on_response(fixture.now, ack_response(&sent[0], 0, false));
     let sent = fixture.send();
-    let positions: Vec<_> = sent.iter().map(|request| (request.partition, decode_request(request).2)).collect();
+    let positions: Vec<_> =
+        sent.iter().map(|request| (request.partition, decode_request(request).2)).collect();
     assert!(positions.contains(&(5, vec![2])) && positions.contains(&(1, vec![3])), "{positions:?}");
     // A lagging node cannot reduce the count.
     fixture.core.on_partitions(fixture.now, 4);
@@ -114,7 +121,10 @@ fn resends_batch_rejected_behind_returned_batch() {
     fixture.start_session();
     fixture.core.on_connected(fixture.now, NODE);
     for explicit in [None, Some(meridian_types::Partition(0))] {
-        fixture.core.push(fixture.now, &event(fixture.next_event, Some(1)), explicit, fixture.next_event).unwrap();
+        fixture
+            .core
+            .push(fixture.now, &event(fixture.next_event, Some(1)), explicit, fixture.next_event)
+            .unwrap();
         fixture.next_event += 1;
     }
     let sent = fixture.send();
@@ -154,7 +164,8 @@ fn random_partition_increase_preserves_key_order_exactly_once() {
             match rng.random_range(0..14) {
                 0..3 if fixture.next_event < total => {
                     let number = fixture.next_event;
-                    let position = rng.random_bool(0.2).then(|| rng.random_range(0..fixture.core.partitions()));
+                    let position =
+                        rng.random_bool(0.2).then(|| rng.random_range(0..fixture.core.partitions()));
                     explicit.extend(position.map(|position| (number, position)));
                     let event = event(number, Some(number % KEYS));
                     let position = position.map(meridian_types::Partition);
@@ -228,7 +239,11 @@ fn random_partition_increase_preserves_key_order_exactly_once() {
             *end += 1;
             let (key, position) = (number % KEYS, explicit.get(&number).copied());
             let expected = partition_for_key(format!("key{key}").as_bytes(), partition_count).0;
-            assert_eq!(partition, position.unwrap_or(expected), "seed {seed}: event {number} of {partition_count}");
+            assert_eq!(
+                partition,
+                position.unwrap_or(expected),
+                "seed {seed}: event {number} of {partition_count}"
+            );
             let previous = last.insert((key, position), number);
             assert!(previous < Some(number), "seed {seed}: {previous:?} is stored before {number}");
         }

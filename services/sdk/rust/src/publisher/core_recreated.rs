@@ -14,7 +14,7 @@ fn recreated_response(request: &PublishBatchesRequest, id: u64, partitions: u32)
         .with("partitions", partitions);
     PublishBatchesResponse {
         request_id: request.request_id,
-        result: Some(Answer::Error(error.into())),
+        result: Some(BatchOutcome::Error(error.into())),
         partitions: 0,
     }
 }
@@ -187,7 +187,7 @@ fn random_recreation_never_duplicates_loses_or_reorders() {
                 match response {
                     Ok((offset, duplicate)) => ack_response(&request, offset, duplicate),
                     Err(reason) => {
-                        let error = Answer::Error(ApiError::new(reason, "because").into());
+                        let error = BatchOutcome::Error(ApiError::new(reason, "because").into());
                         PublishBatchesResponse {
                             request_id: request.request_id,
                             result: Some(error),

@@ -19,7 +19,8 @@ fn stores_each_event_once_in_order_and_acks_its_offset() {
         let partitions = rng.random_range(1..4);
         let mut harness = Harness::new(partitions, rng.random_range(1..400));
         let mut server = Server::new(partitions);
-        let (mut in_flight, mut late_requests, mut responses) = (VecDeque::new(), VecDeque::new(), Vec::new());
+        let (mut in_flight, mut late_requests, mut responses) =
+            (VecDeque::new(), VecDeque::new(), Vec::new());
         let mut positions: HashMap<u64, (u32, u64)> = HashMap::new();
         let total = 120;
         let mut sent: Vec<Vec<u64>> = vec![vec![]; partitions as usize];

@@ -27,7 +27,11 @@ impl Server {
 
     /// Returns the events of a partition, in order.
     pub(super) fn events(&self, partition: u32) -> Vec<u64> {
-        self.log.iter().filter(|(event_partition, _)| *event_partition == partition).map(|(_, event)| *event).collect()
+        self.log
+            .iter()
+            .filter(|(event_partition, _)| *event_partition == partition)
+            .map(|(_, event)| *event)
+            .collect()
     }
 
     /// Appends a batch. Returns the offset of its first event, and whether the batch was a duplicate.
@@ -36,8 +40,8 @@ impl Server {
         let (partition, events) = (request.partition, numbers.len() as i32);
         assert!(partition < self.partitions && request.partitions <= self.partitions);
         let producer_state = self.producers.get(&(producer, partition));
-        let original =
-            producer_state.and_then(|(_, recent)| recent.iter().find(|(s, e, _)| (*s, *e) == (sequence, events)));
+        let original = producer_state
+            .and_then(|(_, recent)| recent.iter().find(|(s, e, _)| (*s, *e) == (sequence, events)));
         if let Some((.., offset)) = original {
             return Ok((*offset, true));
         }

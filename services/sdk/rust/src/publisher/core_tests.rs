@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use meridian_batch::{Codec, Event, Limits, decode};
 use meridian_types::{ProducerEpoch, ProducerId, StreamId, Timestamp};
-use meridian_wire::v1::publish_batches_response::Result as Answer;
+use meridian_wire::v1::publish_batches_response::Result as BatchOutcome;
 use meridian_wire::v1::{self, PublishBatchesRequest, PublishBatchesResponse};
 use meridian_wire::{ApiError, Reason};
 use rand::SeedableRng as _;
@@ -112,7 +112,7 @@ impl Harness {
     }
 
     fn reject(&mut self, request: &PublishBatchesRequest, reason: Reason) {
-        let error = Answer::Error(ApiError::new(reason, "because").into());
+        let error = BatchOutcome::Error(ApiError::new(reason, "because").into());
         let response =
             PublishBatchesResponse { request_id: request.request_id, result: Some(error), partitions: 0 };
         self.core.on_response(self.now, response);
@@ -165,7 +165,7 @@ fn ack_response(request: &PublishBatchesRequest, offset: u64, duplicate: bool) -
     let published = v1::PublishedBatch { first: Some(first), events, duplicate };
     PublishBatchesResponse {
         request_id: request.request_id,
-        result: Some(Answer::Published(published)),
+        result: Some(BatchOutcome::Published(published)),
         partitions: 0,
     }
 }
@@ -200,7 +200,7 @@ fn single_event_ack(request: &PublishBatchesRequest) -> PublishBatchesResponse {
     let published = v1::PublishedBatch { first: Some(first), events: 1, duplicate: false };
     PublishBatchesResponse {
         request_id: request.request_id,
-        result: Some(Answer::Published(published)),
+        result: Some(BatchOutcome::Published(published)),
         partitions: 0,
     }
 }
@@ -297,7 +297,7 @@ fn honours_retry_after() {
     harness.push();
     let request = harness.send().remove(0);
     let error = ApiError::new(Reason::Overloaded, "later").retry_after(Duration::from_secs(9));
-    let result = Some(Answer::Error(error.into()));
+    let result = Some(BatchOutcome::Error(error.into()));
     harness.core.on_response(
         harness.now,
         PublishBatchesResponse { request_id: request.request_id, result, partitions: 0 },
@@ -528,7 +528,10 @@ fn abandons_hung_leader_and_ignores_its_late_responses() {
     harness.advance(Duration::ZERO);
     let new = harness.send_to(OTHER_NODE);
     assert_eq!(sequences(&new), [0, 1]);
-    assert!(harness.core.is_unneeded(NODE), "what was left there would be in the way of what goes there next");
+    assert!(
+        harness.core.is_unneeded(NODE),
+        "what was left there would be in the way of what goes there next"
+    );
     // Whether the old leader stored the batches or not, its responses do not apply to the resent requests.
     harness.ack(&old[0], 70);
     harness.reject(&old[1], Reason::NotLeader);

@@ -92,6 +92,9 @@ mod tests {
         assert_eq!((default.durability().level, default.deadline_ms()), (Level::Region as i32, 0));
         let two_regions = DurabilityRequirement::new(2, Duration::from_secs(3600));
         assert_eq!(two_regions.durability(), Durability { level: Level::Regions.into(), regions: 2 });
-        assert_eq!((two_regions.deadline_ms(), DurabilityRequirement::new(2, Duration::ZERO).deadline_ms()), (30_000, 1));
+        assert_eq!(
+            (two_regions.deadline_ms(), DurabilityRequirement::new(2, Duration::ZERO).deadline_ms()),
+            (30_000, 1)
+        );
     }
 }

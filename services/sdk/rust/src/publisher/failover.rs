@@ -80,7 +80,8 @@ impl Client {
     ) -> Result<Publisher, PublishError> {
         let Failover { regions, timeout, republish } = failover;
         let clients = std::iter::once(self.clone()).chain(regions).collect();
-        let mut regions = Regions { stream: stream.to_owned(), clients, current: 0, failover_timeout: timeout, republish };
+        let mut regions =
+            Regions { stream: stream.to_owned(), clients, current: 0, failover_timeout: timeout, republish };
         let target = regions.nearest_reachable().await?;
         regions.switch_to(target);
         Publisher::start(regions, target, options).await
@@ -189,7 +190,9 @@ impl Regions {
         let mut last = None;
         for (region, client) in self.clients.iter().enumerate() {
             let admin = client.admin();
-            match tokio::time::timeout(self.failover_timeout, admin.get_stream_to("publish", &self.stream)).await {
+            match tokio::time::timeout(self.failover_timeout, admin.get_stream_to("publish", &self.stream))
+                .await
+            {
                 Ok(Ok(row)) => return Ok(RegionTarget::new(region, &row)),
                 Ok(Err(SdkError::Unreachable { last: text, .. })) => last = Some(text),
                 Ok(Err(error)) => return Err(error),
@@ -209,7 +212,9 @@ async fn with_probe_timeout<T>(request: impl Future<Output = Result<T, SdkError>
 /// Returns the first reachable region in `others`, after its partition leaders are known.
 async fn first_reachable(others: &[(usize, Client)], stream: &str) -> Option<RegionTarget> {
     for (region, client) in others {
-        let Some(row) = with_probe_timeout(client.admin().get_stream_to("publish", stream)).await else { continue };
+        let Some(row) = with_probe_timeout(client.admin().get_stream_to("publish", stream)).await else {
+            continue;
+        };
         let target = RegionTarget::new(*region, &row);
         client.wait_for_discovery(target.stream, target.partitions).await;
         return Some(target);

@@ -1,19 +1,19 @@
 //! The [`Publisher`], which queues events in the sans-IO core while background tasks send its requests.
 
+mod buffer_pool;
 mod core;
 #[cfg(test)]
 mod core_tests;
+mod durability;
 mod error;
 mod event;
+mod failover;
 mod outgoing;
 mod partition;
 mod receipt;
-mod failover;
-mod buffer_pool;
 mod task;
 mod timer;
 mod wake;
-mod durability;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -27,14 +27,14 @@ use tokio::task::JoinHandle;
 use tokio::task::coop::consume_budget;
 
 use self::core::{Core, Settings};
+use self::durability::DurabilityRequirement;
 pub use self::error::{PublishError, Stored};
 pub use self::event::{Ack, Event};
-pub use self::receipt::Delivery;
-use self::receipt::{Promise, AcceptedEvent};
 pub use self::failover::Failover;
 use self::failover::{RegionTarget, Regions};
+pub use self::receipt::Delivery;
+use self::receipt::{AcceptedEvent, Promise};
 use self::wake::Wakers;
-use self::durability::DurabilityRequirement;
 use crate::client::Client;
 use crate::shell;
 use crate::{PublisherOptions, SdkError};
@@ -108,7 +108,11 @@ impl Publisher {
     }
 
     /// Starts the publisher and its tasks. `stream_info` describes the stream in the initial region.
-    async fn start(regions: Regions, stream_info: RegionTarget, options: PublisherOptions) -> Result<Self, PublishError> {
+    async fn start(
+        regions: Regions,
+        stream_info: RegionTarget,
+        options: PublisherOptions,
+    ) -> Result<Self, PublishError> {
         let (client, stream) = (regions.client().clone(), regions.stream().to_owned());
         let name = client.stream_ref(&stream).await?;
         let partitions = stream_info.partitions;

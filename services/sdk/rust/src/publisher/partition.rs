@@ -11,9 +11,9 @@ use bytes::Bytes;
 use meridian_batch::{BatchBuilder, BatchError, Codec, Event, Limits, Producer, Sequence};
 use meridian_types::{ProducerEpoch, ProducerId};
 
+use super::buffer_pool::BufferPool;
 use super::error::{PublishError, Stored};
 use super::receipt::Waiters;
-use super::buffer_pool::BufferPool;
 use crate::client::NodeIndex;
 
 /// The window size in batches. Matches Kafka's `max.in.flight.requests.per.connection` with idempotence.
@@ -370,7 +370,16 @@ impl<W: Waiters> Partition<W> {
         self.next_sequence = sequence.plus(events);
         let (state, attempts, rejection) = (BatchState::Unsent, 0, None);
         let waiters = Some(waiters);
-        self.window.push_back(SequencedBatch { sequence, events, bytes, keyed, waiters, state, attempts, rejection });
+        self.window.push_back(SequencedBatch {
+            sequence,
+            events,
+            bytes,
+            keyed,
+            waiters,
+            state,
+            attempts,
+            rejection,
+        });
         Ok(())
     }
 
@@ -399,8 +408,10 @@ impl<W: Waiters> Partition<W> {
     /// the deleted stream.
     pub(super) fn return_all(&mut self) -> bool {
         self.session = None;
-        let mut unresolved =
-            self.window.iter_mut().filter(|batch| !matches!(batch.state, BatchState::Acked | BatchState::Returned));
+        let mut unresolved = self
+            .window
+            .iter_mut()
+            .filter(|batch| !matches!(batch.state, BatchState::Acked | BatchState::Returned));
         unresolved.all(|batch| {
             batch.state = BatchState::Returned;
             batch.attempts == 0 && batch.rejection.is_none()
@@ -414,9 +425,11 @@ impl<W: Waiters> Partition<W> {
     pub(super) fn leave_region(&mut self, republish: bool) -> Vec<DroppedBatch<W>> {
         (self.session, self.paused_until, self.sequence_errors, self.rejections) = (None, None, None, 0);
         let mut in_doubt = Vec::new();
-        let is_unresolved = |batch: &&mut SequencedBatch<W>| !matches!(batch.state, BatchState::Acked | BatchState::Returned);
+        let is_unresolved =
+            |batch: &&mut SequencedBatch<W>| !matches!(batch.state, BatchState::Acked | BatchState::Returned);
         for batch in self.window.iter_mut().filter(is_unresolved) {
-            let is_rejected = batch.rejection.as_ref().is_some_and(|rejection| rejection.stored() == Stored::No);
+            let is_rejected =
+                batch.rejection.as_ref().is_some_and(|rejection| rejection.stored() == Stored::No);
             if republish || is_rejected || batch.attempts == 0 {
                 batch.state = BatchState::Returned;
             } else if let Some(waiters) = batch.waiters.take() {

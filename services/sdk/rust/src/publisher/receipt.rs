@@ -93,7 +93,12 @@ impl Waiters for Promise {
         let index = self.events;
         self.events += 1;
         self.cost += event.cost;
-        Delivery { receipt: Arc::clone(&self.receipt), accepted_at: event.accepted_at, index, waker_slot: None }
+        Delivery {
+            receipt: Arc::clone(&self.receipt),
+            accepted_at: event.accepted_at,
+            index,
+            waker_slot: None,
+        }
     }
 
     fn entries(&self, now: Instant) -> Vec<AcceptedEvent> {
@@ -170,7 +175,9 @@ impl Delivery {
     /// ```
     pub fn missing_regions(&self) -> u32 {
         match self.receipt.resolution.get() {
-            Some(Resolution::Final(outcome)) => outcome.result.as_ref().map_or(0, |position| position.missing_regions),
+            Some(Resolution::Final(outcome)) => {
+                outcome.result.as_ref().map_or(0, |position| position.missing_regions)
+            }
             Some(Resolution::Redirected(tickets)) => tickets[self.index as usize].missing_regions(),
             None => 0,
         }
@@ -255,7 +262,9 @@ mod tests {
         let woken = |counter: &Arc<WakeCounter>| counter.0.load(Ordering::Relaxed);
         assert_eq!((woken(&early), woken(&counters[0]), woken(&counters[1])), (0, 1, 1));
         for (index, delivery) in deliveries.iter_mut().enumerate() {
-            let Poll::Ready(Ok(ack)) = poll(delivery, &counters[2]) else { panic!("the delivery should be acknowledged") };
+            let Poll::Ready(Ok(ack)) = poll(delivery, &counters[2]) else {
+                panic!("the delivery should be acknowledged")
+            };
             assert_eq!((ack.offset, ack.latency), (Offset(10 + index as u64), Duration::from_millis(7)));
         }
         assert_eq!((woken(&counters[2]), deliveries[2].missing_regions()), (0, 1));

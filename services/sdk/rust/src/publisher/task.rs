@@ -14,8 +14,8 @@ use tonic::{Response, Status};
 use super::Shared;
 use super::core::LEADER_PROBE_AFTER;
 use super::error::{PublishError, Stored};
-use super::outgoing::{RequestBody, ChannelWithBody};
-use super::failover::{RegionTarget, ProbeResult, Regions};
+use super::failover::{ProbeResult, RegionTarget, Regions};
+use super::outgoing::{ChannelWithBody, RequestBody};
 use super::timer::Timer;
 use super::wake::{ConnectionWaker, EndOnDrop};
 use crate::backoff::Backoff;
@@ -333,7 +333,9 @@ impl Shared {
             }
         };
         let now = shell::now();
-        let reconnect = backoffs.entry(node).or_insert_with(|| ReconnectBackoff { backoff: client.backoff(), until: now });
+        let reconnect = backoffs
+            .entry(node)
+            .or_insert_with(|| ReconnectBackoff { backoff: client.backoff(), until: now });
         if has_responded {
             reconnect.backoff.reset();
         }

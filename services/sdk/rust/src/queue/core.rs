@@ -183,7 +183,9 @@ impl<E> Core<E> {
             let count = self.queued_settlements.len().min(MAX_EVENTS_PER_CALL);
             self.in_flight_settlements = self.queued_settlements.drain(..count).collect();
             self.settle_sent_at = now;
-            effects.push(Effect::Settle(self.in_flight_settlements.iter().map(|pending| pending.settlement.clone()).collect()));
+            effects.push(Effect::Settle(
+                self.in_flight_settlements.iter().map(|pending| pending.settlement.clone()).collect(),
+            ));
         }
         effects
     }
@@ -203,7 +205,9 @@ impl<E> Core<E> {
 
     /// Returns whether the worker was stopped and has no work left.
     pub(super) fn is_finished(&self, now: Instant) -> bool {
-        let is_drained = self.leases.is_empty() && self.queued_settlements.is_empty() && self.in_flight_settlements.is_empty();
+        let is_drained = self.leases.is_empty()
+            && self.queued_settlements.is_empty()
+            && self.in_flight_settlements.is_empty();
         let is_receive_done = |at| !self.is_receiving || now >= at + STOP_GRACE_PERIOD;
         is_drained && self.stopped_at.is_some_and(is_receive_done)
     }
@@ -211,7 +215,11 @@ impl<E> Core<E> {
     /// Returns how many more events the worker can lease now.
     fn free_capacity(&self) -> usize {
         let limit = self.limits.concurrency.saturating_add(self.limits.prefetch);
-        if self.stopped_at.is_some() { 0 } else { limit.saturating_sub(self.leases.len()).min(MAX_EVENTS_PER_CALL) }
+        if self.stopped_at.is_some() {
+            0
+        } else {
+            limit.saturating_sub(self.leases.len()).min(MAX_EVENTS_PER_CALL)
+        }
     }
 
     fn can_settle(&self) -> bool {
@@ -243,8 +251,12 @@ impl<E> Core<E> {
 
     fn cancel_timed_out(&mut self, now: Instant, effects: &mut Vec<Effect<E>>) {
         let is_timed_out = |active: &ActiveLease<E>| active.handler_deadline.is_some_and(|at| now >= at);
-        let timed_out: Vec<u64> =
-            self.leases.iter().filter(|(_, active)| is_timed_out(active)).map(|(job_id, _)| *job_id).collect();
+        let timed_out: Vec<u64> = self
+            .leases
+            .iter()
+            .filter(|(_, active)| is_timed_out(active))
+            .map(|(job_id, _)| *job_id)
+            .collect();
         for job_id in timed_out {
             let reason = "the function took longer than the worker allows (`max_handling`)".to_owned();
             let given_back = GiveBack { delay_ms: None, reason, untried: false };
@@ -283,8 +295,13 @@ impl<E> Core<E> {
             }
             active.is_extending = true;
             let time = u64::try_from(active.duration.as_millis()).unwrap_or(u64::MAX);
-            let settlement = Settlement { lease: active.lease.clone(), outcome: Some(Outcome::ExtendMs(time)) };
-            self.queued_settlements.push_back(PendingSettlement { job_id, lease_until: active.expires_at, settlement });
+            let settlement =
+                Settlement { lease: active.lease.clone(), outcome: Some(Outcome::ExtendMs(time)) };
+            self.queued_settlements.push_back(PendingSettlement {
+                job_id,
+                lease_until: active.expires_at,
+                settlement,
+            });
         }
     }
 

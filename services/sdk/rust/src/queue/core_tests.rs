@@ -20,7 +20,8 @@ struct TestWorker {
 
 impl TestWorker {
     fn new(concurrency: usize, prefetch: usize) -> Self {
-        let (rules, now) = (WorkerLimits { concurrency, prefetch, max_handling: MAX_HANDLING }, Instant::now());
+        let (rules, now) =
+            (WorkerLimits { concurrency, prefetch, max_handling: MAX_HANDLING }, Instant::now());
         Self { core: Core::new(rules, now), now }
     }
 
@@ -37,7 +38,8 @@ impl TestWorker {
     }
 
     fn receive(&mut self, events: &[&'static str]) -> Vec<Effect<&'static str>> {
-        let leased = |event: &&'static str| LeasedEvent { lease: lease(event), duration: LEASE, event: *event };
+        let leased =
+            |event: &&'static str| LeasedEvent { lease: lease(event), duration: LEASE, event: *event };
         self.step(Input::Received(events.iter().map(leased).collect()))
     }
 
@@ -76,7 +78,10 @@ fn respects_concurrency_and_prefetch_limits() {
     assert_eq!(worker.step(Input::Tick), [Effect::Receive { max_events: 3 }]);
     assert_eq!(worker.step(Input::Tick), [], "one call at a time");
     let started = worker.receive(&["a", "b", "c"]);
-    assert_eq!(started, [Effect::StartHandler { job_id: 1, event: "a" }, Effect::StartHandler { job_id: 2, event: "b" }]);
+    assert_eq!(
+        started,
+        [Effect::StartHandler { job_id: 1, event: "a" }, Effect::StartHandler { job_id: 2, event: "b" }]
+    );
     let next = [
         Effect::StartHandler { job_id: 3, event: "c" },
         Effect::Receive { max_events: 1 },
@@ -107,8 +112,11 @@ fn extends_leases_and_cancels_handler_on_lost_lease() {
     }
     assert_eq!(worker.sleep(), (LEASE / 2, vec![extended]));
     let lost = worker.step(Input::Settled { lost: vec![true, false] });
-    let next =
-        [Effect::CancelHandler { job_id: 1 }, Effect::StartHandler { job_id: 2, event: "b" }, Effect::Receive { max_events: 1 }];
+    let next = [
+        Effect::CancelHandler { job_id: 1 },
+        Effect::StartHandler { job_id: 2, event: "b" },
+        Effect::Receive { max_events: 1 },
+    ];
     assert_eq!(lost, next);
     assert_eq!(worker.complete(1), [], "it is another worker's to settle");
 }

@@ -131,6 +131,9 @@ mod tests {
         assert_eq!(clamped.into_outcome(), give_back(Some(900_000), "busy"), "a queue refuses more");
         let rejected = JobError::reject("no image").after(Duration::from_secs(2));
         assert_eq!(rejected.into_outcome(), Outcome::Reject("no image".to_owned()));
-        assert_eq!(JobError::retry("é".repeat(5000)).into_outcome(), give_back(None, &"é".repeat(MAX_REASON_CHARS)));
+        assert_eq!(
+            JobError::retry("é".repeat(5000)).into_outcome(),
+            give_back(None, &"é".repeat(MAX_REASON_CHARS))
+        );
     }
 }

@@ -29,7 +29,8 @@ use crate::{ConsumedEvent, Header, SdkError, Stopper};
 const MAX_RECEIVE_WAIT: Duration = Duration::from_secs(20);
 
 /// Error reasons that mean that the queue is missing, possibly only temporarily.
-const QUEUE_MISSING_REASONS: [Reason; 3] = [Reason::StreamNotFound, Reason::StreamRecreated, Reason::GroupNotFound];
+const QUEUE_MISSING_REASONS: [Reason; 3] =
+    [Reason::StreamNotFound, Reason::StreamRecreated, Reason::GroupNotFound];
 /// How long a worker waits for a missing queue to reappear.
 const QUEUE_MISSING_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -137,8 +138,12 @@ impl QueueWorker {
         loop {
             for effect in core.step(input, now()) {
                 match effect {
-                    Effect::Receive { max_events } => receive = Some(Arc::clone(&rpc).receive(max_events).boxed()),
-                    Effect::Settle(settlements) => settle = Some(Arc::clone(&rpc).settle(settlements).boxed()),
+                    Effect::Receive { max_events } => {
+                        receive = Some(Arc::clone(&rpc).receive(max_events).boxed())
+                    }
+                    Effect::Settle(settlements) => {
+                        settle = Some(Arc::clone(&rpc).settle(settlements).boxed())
+                    }
                     Effect::StartHandler { job_id, event } => handlers.start(job_id, event),
                     Effect::CancelHandler { job_id } => handlers.cancel(job_id),
                 }
@@ -336,8 +341,12 @@ impl QueueRpc {
             )));
         }
         let is_done = |settlement: &v1::Settlement| matches!(settlement.outcome, Some(Outcome::Done(_)));
-        let late =
-            request.settlements.iter().zip(&lost).filter(|(settlement, lost)| **lost && is_done(settlement)).count();
+        let late = request
+            .settlements
+            .iter()
+            .zip(&lost)
+            .filter(|(settlement, lost)| **lost && is_done(settlement))
+            .count();
         // After a retry, the interrupted attempt may already have settled these leases.
         if late > 0 && !response.retried {
             tracing::warn!(
@@ -365,5 +374,9 @@ fn decode_leased_event(row: v1::LeasedEvent) -> Result<LeasedEvent<EventAttempt>
         value: event.value,
         headers: headers.collect(),
     };
-    Ok(LeasedEvent { lease: row.lease, duration: Duration::from_millis(row.lease_ms), event: (event, row.tries) })
+    Ok(LeasedEvent {
+        lease: row.lease,
+        duration: Duration::from_millis(row.lease_ms),
+        event: (event, row.tries),
+    })
 }

@@ -128,12 +128,7 @@ impl Contexts {
 
     /// Adds a context; the first one becomes current. Adding an identical context does nothing, and a different one
     /// with the same name requires `replace`.
-    pub fn add(
-        &mut self,
-        name: ContextName,
-        context: Context,
-        replace: bool,
-    ) -> Result<(), SettingsError> {
+    pub fn add(&mut self, name: ContextName, context: Context, replace: bool) -> Result<(), SettingsError> {
         if !replace && self.contexts.get(&name).is_some_and(|existing| *existing != context) {
             return Err(SettingsError::Invalid(format!(
                 "context {name} already exists with different settings; choose another name, or add --replace"
@@ -156,7 +151,9 @@ impl Contexts {
     pub fn rename(&mut self, name: &ContextName, new_name: ContextName) -> Result<(), SettingsError> {
         self.get(name)?;
         if *name != new_name && self.contexts.contains_key(&new_name) {
-            return Err(SettingsError::Invalid(format!("context {new_name} already exists; choose another name")));
+            return Err(SettingsError::Invalid(format!(
+                "context {new_name} already exists; choose another name"
+            )));
         }
         if self.current.as_ref() == Some(name) {
             self.current = Some(new_name.clone());

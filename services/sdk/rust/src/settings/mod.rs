@@ -165,7 +165,11 @@ impl Resolved {
             ClusterSource::Unspecified => Destination::Unspecified,
         };
         let env_credentials = Credentials::from_env(env)?;
-        let fallback = if is_from_options { cluster_credentials.or(env_credentials) } else { env_credentials.or(cluster_credentials) };
+        let fallback = if is_from_options {
+            cluster_credentials.or(env_credentials)
+        } else {
+            env_credentials.or(cluster_credentials)
+        };
         let credentials = Credentials::from(options.credentials.clone()).or(fallback);
         let settings = Self {
             region: options.region.clone().or(context.region.filter(|_| options.cluster.is_none())),
@@ -213,7 +217,8 @@ pub fn overriding_env_vars() -> Vec<&'static str> {
 fn cluster_env_var(
     env: &dyn Fn(&str) -> Option<String>,
 ) -> Result<Option<(&'static str, String)>, SettingsError> {
-    let vars = [CLUSTER_VAR, ENDPOINT_VAR, CONTEXT_VAR].into_iter().filter_map(|name| Some((name, env(name)?)));
+    let vars =
+        [CLUSTER_VAR, ENDPOINT_VAR, CONTEXT_VAR].into_iter().filter_map(|name| Some((name, env(name)?)));
     match &vars.collect::<Vec<_>>()[..] {
         [] => Ok(None),
         [one] => Ok(Some(one.clone())),
@@ -251,7 +256,9 @@ fn default_source(
         }
         _ => {
             let contexts = contexts()?;
-            let Some(name) = current_context(env, &contexts)? else { return Ok((ClusterSource::Unspecified, None)) };
+            let Some(name) = current_context(env, &contexts)? else {
+                return Ok((ClusterSource::Unspecified, None));
+            };
             let context = contexts.get(&name)?.clone();
             Ok((context_source(&context), Some(context)))
         }
@@ -302,8 +309,7 @@ mod tests {
     }
 
     fn settings(options: &Settings, vars: &[(&str, &str)]) -> Result<Resolved, String> {
-        let env =
-            |name: &str| vars.iter().find(|(n, _)| *n == name).map(|(_, value)| (*value).to_owned());
+        let env = |name: &str| vars.iter().find(|(n, _)| *n == name).map(|(_, value)| (*value).to_owned());
         Resolved::new(options, &env, &|| Ok(contexts())).map_err(|failure| failure.to_string())
     }
 
@@ -326,9 +332,13 @@ mod tests {
         assert_eq!(settings(&endpoint_options("c:1"), &vars).unwrap().whom, nodes(&["c:1"]));
         let other = settings(&Settings::default(), &[(CONTEXT_VAR, "other")]).unwrap();
         assert_eq!(other.whom, nodes(&["https://other:1"]));
-        let both = settings(&Settings::default(), &[(CONTEXT_VAR, "other"), (ENDPOINT_VAR, "a:1")]).unwrap_err();
+        let both =
+            settings(&Settings::default(), &[(CONTEXT_VAR, "other"), (ENDPOINT_VAR, "a:1")]).unwrap_err();
         assert!(both.contains("both set"), "{both}");
-        assert_eq!(settings(&endpoint_options("c:1"), &[(CLUSTER_VAR, "x"), (ENDPOINT_VAR, "y")]).unwrap().whom, nodes(&["c:1"]));
+        assert_eq!(
+            settings(&endpoint_options("c:1"), &[(CLUSTER_VAR, "x"), (ENDPOINT_VAR, "y")]).unwrap().whom,
+            nodes(&["c:1"])
+        );
         assert!(
             settings(&Settings::default(), &[(CONTEXT_VAR, "none")])
                 .unwrap_err()
@@ -338,7 +348,8 @@ mod tests {
 
     #[test]
     fn sends_key_only_to_its_own_cluster() {
-        let credentials = |options: &Settings, vars: &[(&str, &str)]| settings(options, vars).unwrap().credentials;
+        let credentials =
+            |options: &Settings, vars: &[(&str, &str)]| settings(options, vars).unwrap().credentials;
         let key_credentials = |file: &str| Credentials::from(key(file));
         assert_eq!(credentials(&Settings::default(), &NO_VARS), key_credentials("one"));
         assert_eq!(
@@ -349,7 +360,11 @@ mod tests {
         assert_eq!(credentials(&Settings::default(), &[(ENDPOINT_VAR, "a:1")]), Credentials::default());
         let mut with_context = endpoint_options("c:1");
         with_context.context = Some("other".parse().unwrap());
-        assert_eq!(credentials(&with_context, &NO_VARS), key_credentials("other"), "unless that is asked for");
+        assert_eq!(
+            credentials(&with_context, &NO_VARS),
+            key_credentials("other"),
+            "unless that is asked for"
+        );
 
         let env_key = [("MERIDIAN_API_KEY_FILE", "own")];
         assert_eq!(credentials(&Settings::default(), &env_key), key_credentials("own"));
@@ -405,7 +420,11 @@ mod tests {
         let env_key = [("MERIDIAN_API_KEY_FILE", "own")];
         let file_credentials = Credentials::from(key("owner.key").relative_to(dir.path()));
         let source = Settings { cluster: Some(file.clone()), ..Settings::default() };
-        assert_eq!(settings(&source, &env_key).unwrap().credentials, file_credentials, "the option alone is enough");
+        assert_eq!(
+            settings(&source, &env_key).unwrap().credentials,
+            file_credentials,
+            "the option alone is enough"
+        );
         let vars = [(CLUSTER_VAR, file.to_str().unwrap()), env_key[0]];
         assert_eq!(settings(&Settings::default(), &vars).unwrap().credentials, key("own").into());
         assert_eq!(settings(&Settings::default(), &vars[..1]).unwrap().credentials, file_credentials);

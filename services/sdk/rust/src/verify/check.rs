@@ -108,7 +108,9 @@ pub async fn verify_telling<C: Copies>(
         .collect();
     let mut extents = collect_lanes(&responses);
     refresh_lagging_regions(mirrors, &mut extents).await;
-    let earlier = extents.iter().flat_map(|lane| std::iter::successors(lane.earlier_range(), LaneExtents::earlier_range));
+    let earlier = extents
+        .iter()
+        .flat_map(|lane| std::iter::successors(lane.earlier_range(), LaneExtents::earlier_range));
     let earlier: Vec<LaneExtents> = earlier.collect();
     extents.extend(earlier);
     let mut reads = read_all(mirrors, &extents, on_progress).await;
@@ -156,11 +158,12 @@ fn collect_lanes(responses: &[Result<Vec<LaneExtent>, ReadError>]) -> Vec<LaneEx
     let mut lanes: BTreeMap<(Partition, Origin), LaneExtents> = BTreeMap::new();
     for (region, extents) in responses.iter().enumerate() {
         for extent in extents.as_ref().map_or(&[][..], Vec::as_slice) {
-            let lane_extents = lanes.entry((extent.lane.partition, extent.lane.origin)).or_insert_with(|| LaneExtents {
-                lane: extent.lane,
-                origin: extent.origin.clone(),
-                extents: defaults.clone(),
-            });
+            let lane_extents =
+                lanes.entry((extent.lane.partition, extent.lane.origin)).or_insert_with(|| LaneExtents {
+                    lane: extent.lane,
+                    origin: extent.origin.clone(),
+                    extents: defaults.clone(),
+                });
             lane_extents.extents[region] = Some(Extent { start: extent.start, end: extent.end });
         }
     }
@@ -171,13 +174,17 @@ fn collect_lanes(responses: &[Result<Vec<LaneExtent>, ReadError>]) -> Vec<LaneEx
 /// even the origin may seem to lack some. The comparison stops at the highest end offset of the first query.
 async fn refresh_lagging_regions<C: Copies>(mirrors: &[C], extents: &mut [LaneExtents]) {
     let is_behind = |region: usize| {
-        extents.iter().any(|extents| extents.extents[region].is_some_and(|extent| extent.end < extents.max_end()))
+        extents
+            .iter()
+            .any(|extents| extents.extents[region].is_some_and(|extent| extent.end < extents.max_end()))
     };
     let lagging = (0..mirrors.len()).filter(|region| is_behind(*region));
     let responses = join_all(lagging.map(async |region| (region, mirrors[region].lanes().await))).await;
     for (region, response) in responses {
         for reported in response.unwrap_or_default() {
-            let Some(lane) = extents.iter_mut().find(|extents| extents.lane == reported.lane) else { continue };
+            let Some(lane) = extents.iter_mut().find(|extents| extents.lane == reported.lane) else {
+                continue;
+            };
             let max_end = lane.max_end();
             if let Some(extent) = &mut lane.extents[region] {
                 extent.end = extent.end.max(reported.end.min(max_end));
@@ -188,7 +195,11 @@ async fn refresh_lagging_regions<C: Copies>(mirrors: &[C], extents: &mut [LaneEx
 
 /// Rereads lanes that retention trimmed during the read, which looks like damage, from their new start. Returns whether
 /// there were any.
-async fn reread_trimmed_lanes<C: Copies>(mirrors: &[C], extents: &mut [LaneExtents], reads: &mut [Vec<ReadResult>]) -> bool {
+async fn reread_trimmed_lanes<C: Copies>(
+    mirrors: &[C],
+    extents: &mut [LaneExtents],
+    reads: &mut [Vec<ReadResult>],
+) -> bool {
     let is_short =
         |results: &Vec<ReadResult>| results.iter().any(|mirror| matches!(mirror, ReadResult::Damaged { .. }));
     if !reads.iter().any(is_short) {
@@ -228,7 +239,8 @@ async fn read_all<C: Copies>(
     let report = |region: usize, digested: Digested| {
         let mut reads = reads.lock();
         reads[region] = digested;
-        let (events, bytes) = reads.iter().fold((0, 0), |sum, reads| (sum.0 + reads.events, sum.1 + reads.bytes));
+        let (events, bytes) =
+            reads.iter().fold((0, 0), |sum, reads| (sum.0 + reads.events, sum.1 + reads.bytes));
         drop(reads);
         on_progress(Progress { events, of, bytes });
     };
@@ -236,8 +248,13 @@ async fn read_all<C: Copies>(
         let report = &report;
         async move {
             let on_progress = move |digested| report(region, digested);
-            let digests = if ranges.is_empty() { Vec::new() } else { mirror.digests(ranges, &on_progress).await };
-            ranges.iter().zip(digests).map(|(range, digest)| classify_digest(range, digest)).collect::<Vec<_>>()
+            let digests =
+                if ranges.is_empty() { Vec::new() } else { mirror.digests(ranges, &on_progress).await };
+            ranges
+                .iter()
+                .zip(digests)
+                .map(|(range, digest)| classify_digest(range, digest))
+                .collect::<Vec<_>>()
         }
     }))
     .await;
@@ -245,7 +262,10 @@ async fn read_all<C: Copies>(
     let mut result_for = |extents: &LaneExtents, region: usize| {
         extents.extents[region].and_then(|_| digests[region].next()).unwrap_or(ReadResult::NotQueried)
     };
-    extents.iter().map(|extents| (0..mirrors.len()).map(|region| result_for(extents, region)).collect()).collect()
+    extents
+        .iter()
+        .map(|extents| (0..mirrors.len()).map(|region| result_for(extents, region)).collect())
+        .collect()
 }
 
 async fn check_lane<C: Copies>(
@@ -266,9 +286,15 @@ async fn check_lane<C: Copies>(
             ReadResult::Digest(digest) => {
                 let status = match reference {
                     Some((other, expected)) if expected != *digest => CopyStatus::Differs {
-                        differs_at: first_difference(&mirrors[index], &mirrors[other], extents.lane, start, end)
-                            .await
-                            .0,
+                        differs_at: first_difference(
+                            &mirrors[index],
+                            &mirrors[other],
+                            extents.lane,
+                            start,
+                            end,
+                        )
+                        .await
+                        .0,
                         from: mirrors[other].region().to_owned(),
                     },
                     _ if missing > 0 => CopyStatus::Behind { behind_by: missing },
@@ -349,7 +375,11 @@ fn classify_digest(range: &LaneRange, digest: Result<RangeDigest, ReadError>) ->
 }
 
 /// Selects the reference digest: the origin's if it is intact, otherwise the most common one.
-fn select_reference<C: Copies>(mirrors: &[C], results: &[ReadResult], origin: &str) -> Option<(usize, [u8; 32])> {
+fn select_reference<C: Copies>(
+    mirrors: &[C],
+    results: &[ReadResult],
+    origin: &str,
+) -> Option<(usize, [u8; 32])> {
     let digests = || {
         results.iter().enumerate().filter_map(|(index, result)| match result {
             ReadResult::Digest(digest) => Some((index, *digest)),

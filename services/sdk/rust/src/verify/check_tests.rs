@@ -46,7 +46,16 @@ fn frames(frames: u64) -> Vec<Frame> {
 fn region(name: &'static str) -> FakeRegion {
     let lanes = vec![(lane(1, 0), "us", frames(40)), (lane(2, 0), "eu", frames(20))];
     let (late_frames, was_listed) = Default::default();
-    FakeRegion { region: name, lanes, damaged: None, list_error: None, read_error: None, late_frames, trimmed_frames: 0, was_listed }
+    FakeRegion {
+        region: name,
+        lanes,
+        damaged: None,
+        list_error: None,
+        read_error: None,
+        late_frames,
+        trimmed_frames: 0,
+        was_listed,
+    }
 }
 
 impl Copies for FakeRegion {
@@ -188,7 +197,10 @@ fn distinguishes_unreachable_from_rejecting_region() {
 
 #[test]
 fn reports_read_error_of_region() {
-    let eu = FakeRegion { read_error: Some(ReadError::Unreachable("its folder was moved".into())), ..region("eu") };
+    let eu = FakeRegion {
+        read_error: Some(ReadError::Unreachable("its folder was moved".into())),
+        ..region("eu")
+    };
     let report = check(&[region("us"), eu]);
     assert!(!report.agree);
     assert_eq!(report.regions[0].status, RegionStatus::Answered);

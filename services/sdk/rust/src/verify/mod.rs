@@ -51,6 +51,9 @@ pub trait Copies {
         ranges: &[LaneRange],
         on_progress: &(dyn Fn(Digested) + Sync),
     ) -> impl Future<Output = Vec<Result<RangeDigest, ReadError>>> {
-        collect_in_order(ranges.iter().copied().map(|range| self.digest(range.lane, range.start, range.end)), on_progress)
+        collect_in_order(
+            ranges.iter().copied().map(|range| self.digest(range.lane, range.start, range.end)),
+            on_progress,
+        )
     }
 }

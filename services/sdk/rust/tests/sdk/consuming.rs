@@ -133,7 +133,8 @@ fn fill_out_of_order(server: &FakeServer, seed: u64, from: u64, time: u64) -> BT
         for _ in 0..rng.random_range(1..10) {
             let event_time = base_time + rng.random_range(0..time / 10);
             let value = Some(Bytes::from(format!("{number:0100}")));
-            let event = meridian_batch::Event { value, timestamp: Timestamp(event_time), ..Default::default() };
+            let event =
+                meridian_batch::Event { value, timestamp: Timestamp(event_time), ..Default::default() };
             builder.push(&event).unwrap();
             if event_time >= time {
                 lanes.entry((partition, region)).or_default().push(number);

@@ -24,7 +24,11 @@ async fn acks_locally_then_awaits_second_region() {
     assert_eq!(delivery.missing_regions(), 0, "nothing is known yet");
     let ack = (&mut delivery).await.unwrap();
     assert_eq!((ack.regions.to_vec(), delivery.missing_regions()), (vec!["us".to_owned()], 1));
-    assert_eq!(client.await_durable("s", &ack, 2, SHORT_TIMEOUT).await.unwrap(), ["us"], "the time has passed");
+    assert_eq!(
+        client.await_durable("s", &ack, 2, SHORT_TIMEOUT).await.unwrap(),
+        ["us"],
+        "the time has passed"
+    );
 
     let waiter = tokio::spawn({
         let (client, ack) = (client.clone(), ack.clone());

@@ -164,7 +164,11 @@ async fn abandons_hung_node_after_leader_change() {
 async fn subscription_resumes_on_another_node() {
     for victim in 0..2 {
         let (mut nodes, client, publisher) = region(6).await;
-        let options = ConsumerOptions { from: StartFrom::Start, timeout: MAX_FAILOVER_TIME, ..ConsumerOptions::default() };
+        let options = ConsumerOptions {
+            from: StartFrom::Start,
+            timeout: MAX_FAILOVER_TIME,
+            ..ConsumerOptions::default()
+        };
         let mut consumer = client.consumer("s", options).unwrap();
         let mut received: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
         let (mut count, mut published) = (0, 0);

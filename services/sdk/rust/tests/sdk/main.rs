@@ -3,13 +3,13 @@
 mod admin;
 mod consuming;
 mod durability;
-mod region_failover;
 mod failover;
 mod fake;
 mod groups;
 mod opentelemetry;
 mod publishing;
 mod queues;
+mod region_failover;
 mod released;
 mod scenarios;
 mod support;

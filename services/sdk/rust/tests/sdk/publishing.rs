@@ -74,7 +74,11 @@ async fn cut_connections_cause_no_loss_or_duplicates() {
             break;
         }
         let server = FakeServer::start(seed, PARTITIONS);
-        server.set_faults(Faults { overload_probability: 0.03, reorder_probability: 0.2, ..Faults::default() });
+        server.set_faults(Faults {
+            overload_probability: 0.03,
+            reorder_probability: 0.2,
+            ..Faults::default()
+        });
         let proxy = CutProxy::start(server.address, seed, 40_000).await;
         let publisher = client(std::slice::from_ref(&proxy.endpoint)).publisher("s", small_batches()).await;
         let publisher = publisher.unwrap_or_else(|error| panic!("seed {seed}: {error}"));

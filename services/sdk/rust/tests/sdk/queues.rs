@@ -94,7 +94,10 @@ async fn stop_finishes_running_jobs_and_returns_the_rest() {
     assert_eq!(server.outcome("a"), Some(Outcome::Done(true)));
     for event in ["b", "c"] {
         let outcome = server.outcome(event);
-        assert!(matches!(&outcome, Some(Outcome::GiveBack(give_back)) if give_back.untried), "{event}: {outcome:?}");
+        assert!(
+            matches!(&outcome, Some(Outcome::GiveBack(give_back)) if give_back.untried),
+            "{event}: {outcome:?}"
+        );
     }
 }
 
@@ -140,7 +143,8 @@ async fn rejection_stops_worker_with_error() {
     let server = FakeServer::start(1, 1);
     let client = client(&[server.endpoint()]);
     client.admin().create_group("s", "thumbnails", StartFrom::Start, None).await.unwrap();
-    let rejection = ApiError::new(Reason::InvalidArgument, "thumbnails is a consumer group, not a work queue");
+    let rejection =
+        ApiError::new(Reason::InvalidArgument, "thumbnails is a consumer group, not a work queue");
     let result = worker(&server, WorkerOptions::default()).run(|_| async { Ok(()) }).await;
     assert_eq!(result, Err(SdkError::Refused(rejection)));
     let missing_stream = client.queue_worker("nowhere", "thumbnails", WorkerOptions::default());

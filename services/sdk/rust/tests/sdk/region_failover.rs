@@ -129,8 +129,9 @@ async fn run_scenario(scenario: Scenario) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fails_over_when_leaderless_but_not_while_awaiting_mirrors() {
     let ([us, eu], [us_client, eu_client]) = regions();
-    let publisher =
-        us_client.failover_publisher("s", small_batches(), Failover::to([eu_client]).after(FAILOVER_TIMEOUT)).await;
+    let publisher = us_client
+        .failover_publisher("s", small_batches(), Failover::to([eu_client]).after(FAILOVER_TIMEOUT))
+        .await;
     let publisher = publisher.unwrap().in_regions(2, 4 * FAILOVER_TIMEOUT);
     let mut delivery = send(&publisher, 0).await;
     (&mut delivery).await.unwrap();
@@ -148,8 +149,13 @@ async fn fails_over_when_leaderless_but_not_while_awaiting_mirrors() {
 async fn starts_in_first_reachable_region() {
     let ([mut us, mut eu], [us_client, eu_client]) = regions();
     us.kill();
-    let open =
-        || us_client.failover_publisher("s", small_batches(), Failover::to([eu_client.clone()]).after(FAILOVER_TIMEOUT));
+    let open = || {
+        us_client.failover_publisher(
+            "s",
+            small_batches(),
+            Failover::to([eu_client.clone()]).after(FAILOVER_TIMEOUT),
+        )
+    };
     let publisher = open().await.unwrap();
     send(&publisher, 7).await.await.unwrap();
     assert_eq!(values(&eu), [7]);

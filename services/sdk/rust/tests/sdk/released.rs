@@ -242,15 +242,18 @@ impl Copies for CustomRegion {
                 bytes: 30,
                 damaged: None,
             }),
-            Some(ReadError::Unreachable(message) | ReadError::Refused(message) | ReadError::Damaged(message)) => {
-                Err(ReadError::Damaged(message.clone()))
-            }
+            Some(
+                ReadError::Unreachable(message) | ReadError::Refused(message) | ReadError::Damaged(message),
+            ) => Err(ReadError::Damaged(message.clone())),
         }
     }
 }
 
 /// Calls every method with explicit argument and result types. Only its compilation matters.
-async fn call_every_method(client: &Client, cursor: Cursor) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+async fn call_every_method(
+    client: &Client,
+    cursor: Cursor,
+) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let _: &str = client.endpoints();
     let Latest { cursor: _, confirmed: Origin { .. } } = client.latest("orders").await?;
 
@@ -309,10 +312,31 @@ fn assert_trait_bounds() {
     assert_value::<(Event, Header, ConsumedEvent, Item, Gap, Mark, Latest, Ack, StartFrom, Cursor)>();
     assert_value::<(LaneExtent, RangeDigest, Report, RegionReport, LaneReport, CopyReport, Principal)>();
     assert_value::<(StreamName, TenantName, RegionName, Stored, Codec, Reason, CopyStatus, RegionStatus)>();
-    assert_key::<(RegionId, Incarnation, NodeId, TenantId, StreamId, Partition, ShardNo, Offset, Seq, Timestamp, Hlc)>(
-    );
-    assert_key::<(LogEpoch, LeaderEpoch, SetVersion, Boot, ProducerId, ProducerEpoch, Origin, ShardId, Lane, LogEnd)>(
-    );
+    assert_key::<(
+        RegionId,
+        Incarnation,
+        NodeId,
+        TenantId,
+        StreamId,
+        Partition,
+        ShardNo,
+        Offset,
+        Seq,
+        Timestamp,
+        Hlc,
+    )>();
+    assert_key::<(
+        LogEpoch,
+        LeaderEpoch,
+        SetVersion,
+        Boot,
+        ProducerId,
+        ProducerEpoch,
+        Origin,
+        ShardId,
+        Lane,
+        LogEnd,
+    )>();
     assert_key::<(ClusterUuid, DiskUuid)>();
     assert_display::<Lane>();
     assert_display::<Offset>();
@@ -371,7 +395,9 @@ async fn error_classification_is_unchanged() {
     // The listener is dropped immediately, so nothing listens on this port.
     let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let client = Client::connect(vec![format!("http://127.0.0.1:{port}")], client_options()).unwrap();
-    let Err(error) = client.publisher("orders", publisher_options()).await else { panic!("expected the node to be unreachable") };
+    let Err(error) = client.publisher("orders", publisher_options()).await else {
+        panic!("expected the node to be unreachable")
+    };
     assert_eq!(stored_state(&error), None, "{error}");
     let mut consumer = client.consumer("orders", consumer_options(StartFrom::Start)).unwrap();
     assert_eq!(classify_consume_error(&consumer.next().await.unwrap_err()), "later");

@@ -153,11 +153,13 @@ async fn revoked_certificate_fails_immediately() {
         std::fs::write(&crl, ca.authority.revocation_list(None, revoked).unwrap()).unwrap();
     };
     revoke(&[]);
-    let server_files = TlsFiles { ca: Some(ca.file.clone()), crl: Some(crl.clone()), ..ca.server("127.0.0.1") };
+    let server_files =
+        TlsFiles { ca: Some(ca.file.clone()), crl: Some(crl.clone()), ..ca.server("127.0.0.1") };
     let proxy = TlsProxy::start(server_files, &region).await;
     let client_files = ca.issue("billing", &Subject::Service("billing".into()), Validity::lasting(HOUR));
     let certificate = client_files.certificate.unwrap();
-    let tls = TlsOptions::default().with_ca(&ca.file).with_certificate(&certificate, client_files.key.unwrap());
+    let tls =
+        TlsOptions::default().with_ca(&ca.file).with_certificate(&certificate, client_files.key.unwrap());
     let client = client(&[proxy.endpoint()]).with_tls(&tls).unwrap();
     let publisher = client.publisher("s", PublisherOptions::default()).await.unwrap();
     publisher.send(Event::new("before")).await.unwrap().await.unwrap();
@@ -177,7 +179,9 @@ async fn revoked_certificate_fails_immediately() {
         Err(error) => Err(error),
     };
     let admin_result = client.admin().list_streams().await.map(drop);
-    for message in [consume_error, publish_result.unwrap_err().to_string(), admin_result.unwrap_err().to_string()] {
+    for message in
+        [consume_error, publish_result.unwrap_err().to_string(), admin_result.unwrap_err().to_string()]
+    {
         assert!(message.contains("the presented certificate is revoked"), "{message}");
     }
     // An open connection rechecks its certificate every second.

@@ -34,7 +34,8 @@ fn decode_hex(hex: &Value) -> Option<Bytes> {
 }
 
 fn events() -> Vec<Event> {
-    let header = |pair: &Value| Header { key: pair[0].as_str().unwrap().to_owned(), value: decode_hex(&pair[1]) };
+    let header =
+        |pair: &Value| Header { key: pair[0].as_str().unwrap().to_owned(), value: decode_hex(&pair[1]) };
     let event = |row: &Value| Event {
         key: decode_hex(&row["key"]),
         value: decode_hex(&row["value"]),

@@ -70,7 +70,10 @@ async fn detects_unresponsive_node_after_new_session() {
         let delivery = publisher.send(Event::new("2")).await.unwrap();
         sleep(Duration::from_millis(700)).await;
         server.set_faults(Faults::default());
-        timeout(WAKE_TIMEOUT, delivery).await.unwrap_or_else(|_| panic!("seed {seed}: the unresponsive node was not detected")).unwrap();
+        timeout(WAKE_TIMEOUT, delivery)
+            .await
+            .unwrap_or_else(|_| panic!("seed {seed}: the unresponsive node was not detected"))
+            .unwrap();
     }
 }
 

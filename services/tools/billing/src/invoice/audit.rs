@@ -4,13 +4,13 @@
 use clap::Args;
 use meridian_access::Permission;
 use meridian_invoice::LineExplainer;
-use meridian_ledger::{LedgerEvent, Ledger, USAGE_STREAM};
+use meridian_ledger::{Ledger, LedgerEvent, USAGE_STREAM};
 use meridian_sdk::v1::get_invoice_request::Format;
 use meridian_sdk::{Client, v1};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::output::{self, Page};
 use meridian_terminal::table::Column::{Number, Text};
-use meridian_terminal::{human, timestamp, table};
+use meridian_terminal::{human, table, timestamp};
 use meridian_types::TenantName;
 use serde_json::{Value, json};
 
@@ -136,7 +136,8 @@ fn replay_page(sealed: &v1::Invoice, report: &v1::CheckInvoiceResponse, at_node:
 pub async fn explain(Explain { which, line, limit, after, how }: Explain) -> Outcome {
     let client = how.asked.client_in(how.region.clone())?;
     let (admin, invoice_ref) = (client.admin(), which.to_ref());
-    let invoice = selector::fetch(&admin, &invoice_ref, Format::Unspecified).await?.invoice.unwrap_or_default();
+    let invoice =
+        selector::fetch(&admin, &invoice_ref, Format::Unspecified).await?.invoice.unwrap_or_default();
     let request = v1::ListLineFramesRequest {
         invoice: Some(invoice_ref),
         line,
@@ -153,10 +154,15 @@ pub async fn explain(Explain { which, line, limit, after, how }: Explain) -> Out
         let mut explanation =
             LineExplainer::new(&ledger, &invoice, &request).map_err(|error| to_failure(error.into()))?;
         drop(ledger);
-        let second_pass = load_ledger(&client, &invoice, &mut |entry| explanation.on_ledger_entry(entry)).await?;
+        let second_pass =
+            load_ledger(&client, &invoice, &mut |entry| explanation.on_ledger_entry(entry)).await?;
         explanation.finish(&second_pass)
     };
-    if how.json { output::json(&to_json(&response)) } else { output::text(explain_page(&invoice, &response).text()) }?;
+    if how.json {
+        output::json(&to_json(&response))
+    } else {
+        output::text(explain_page(&invoice, &response).text())
+    }?;
     if !how.json && !response.next_page_token.is_empty() {
         eprintln!("to see more frames, add --after {}", human::escape(&response.next_page_token));
     }
@@ -187,7 +193,11 @@ fn explain_page(invoice: &v1::Invoice, response: &v1::ListLineFramesResponse) ->
         let position = frame.origin.map(|origin| {
             let incarnation_suffix =
                 if origin.incarnation > 1 { format!("@{}", origin.incarnation) } else { String::new() };
-            [format!("{}{incarnation_suffix}", frame.region), frame.offset.to_string(), timestamp::format_utc(frame.window_ms)]
+            [
+                format!("{}{incarnation_suffix}", frame.region),
+                frame.offset.to_string(),
+                timestamp::format_utc(frame.window_ms),
+            ]
         });
         let details = [frame.tenant, frame.stream, frame.counted, frame.source];
         position.unwrap_or_default().into_iter().chain(details).collect()
@@ -270,19 +280,26 @@ mod tests {
             counted: "70".into(),
             ..Default::default()
         };
-        let text =
-            |response: &v1::ListLineFramesResponse| explain_page(&v1::Invoice::default(), response).text().to_owned();
+        let text = |response: &v1::ListLineFramesResponse| {
+            explain_page(&v1::Invoice::default(), response).text().to_owned()
+        };
         assert!(
             text(&response).contains("      10 free\n")
                 && text(&response).ends_with("sum of 1 row: 70 bytes, which matches the line\n")
         );
         response.counted = "69".into();
-        assert!(!frames_match_line(&response) && text(&response).ends_with("69 bytes, MISMATCH: the line has 70\n"));
+        assert!(
+            !frames_match_line(&response)
+                && text(&response).ends_with("69 bytes, MISMATCH: the line has 70\n")
+        );
         let credit = v1::ListLineFramesResponse {
             line: Some(v1::InvoiceLine::default()),
             counted: "0".into(),
             ..Default::default()
         };
-        assert!(frames_match_line(&credit) && text(&credit).ends_with("no usage frames contribute to this line\n"));
+        assert!(
+            frames_match_line(&credit)
+                && text(&credit).ends_with("no usage frames contribute to this line\n")
+        );
     }
 }

@@ -39,7 +39,8 @@ impl FileFormat {
         let name = file.to_string_lossy().to_lowercase();
         let extensions =
             [(".html", Self::Html), (".pdf", Self::Pdf), (".focus.csv", Self::Focus), (".csv", Self::Csv)];
-        let kind = extensions.into_iter().find_map(|(extension, kind)| name.ends_with(extension).then_some(kind));
+        let kind =
+            extensions.into_iter().find_map(|(extension, kind)| name.ends_with(extension).then_some(kind));
         kind.ok_or_else(|| {
             Failure::input(format!(
                 "cannot infer the format from the file name {}; add --format html, pdf, csv or focus",
@@ -84,7 +85,8 @@ impl OutputArgs {
         let format = self.format(stdout().is_terminal())?;
         let response = admin.preview_final_invoice(invoice_ref.clone(), format).await;
         let v1::GetInvoiceResponse { invoice, credit_notes, file, .. } =
-            with_suggestions(admin, [ResourceName::Organisation(&invoice_ref.organisation)], response).await?;
+            with_suggestions(admin, [ResourceName::Organisation(&invoice_ref.organisation)], response)
+                .await?;
         let invoice = invoice.unwrap_or_default();
         if invoice.number.is_empty() && !invoice.is_final {
             let message = "this node cannot preview a final invoice: upgrade the cluster".to_owned();

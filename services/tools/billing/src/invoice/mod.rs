@@ -1,8 +1,8 @@
 //! Implements `meridian invoice`, which manages drafts, sealed invoices and credit notes.
 
+mod audit;
 pub mod export;
 pub mod page;
-mod audit;
 pub mod selector;
 
 use clap::builder::NonEmptyStringValueParser;
@@ -15,7 +15,9 @@ use serde_json::{Value, json};
 
 use self::export::OutputArgs;
 use self::selector::InvoiceSelector;
-use super::common::{ConnectionArgs, ResourceName, ConfirmArgs, with_suggestions, check_empty_list, to_failure};
+use super::common::{
+    ConfirmArgs, ConnectionArgs, ResourceName, check_empty_list, to_failure, with_suggestions,
+};
 use super::text;
 
 /// Subcommands of `meridian invoice`.
@@ -152,7 +154,9 @@ pub async fn run(command: Command) -> Outcome {
             left_out.iter().for_each(|reason| eprintln!("not included: {}", human::escape(reason)));
             Ok(exit)
         }
-        Command::Show(Show { which, form, asked }) => form.fetch_and_write(&asked.admin()?, &which.to_ref()).await,
+        Command::Show(Show { which, form, asked }) => {
+            form.fetch_and_write(&asked.admin()?, &which.to_ref()).await
+        }
         Command::Seal(args) => seal(args).await,
         Command::List(args) => list(args).await,
         Command::Credit(args) => credit(args).await,
@@ -176,7 +180,12 @@ async fn seal(Seal { organisation, month, early, is_final, json, sure, asked }: 
         true => request.final_month = month.to_string(),
         false => request.month = month.to_string(),
     }
-    let response = with_suggestions(&admin, [ResourceName::Organisation(&organisation)], admin.seal_invoices(request).await).await?;
+    let response = with_suggestions(
+        &admin,
+        [ResourceName::Organisation(&organisation)],
+        admin.seal_invoices(request).await,
+    )
+    .await?;
     if json {
         let sealed: Value = response.sealed.iter().map(page::summary_json).collect();
         output::json(
@@ -236,6 +245,10 @@ async fn credit(Credit { which, reason, line, amount, json, sure, asked }: Credi
              invoice's remaining amount)"
         );
     }
-    if json { output::json(&page::summary_json(&note)) } else { output::text(page::list_page(&[note]).text()) }?;
+    if json {
+        output::json(&page::summary_json(&note))
+    } else {
+        output::text(page::list_page(&[note]).text())
+    }?;
     Ok(Exit::Ok)
 }

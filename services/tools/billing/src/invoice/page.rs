@@ -3,7 +3,7 @@
 use meridian_sdk::v1::{self, invoice};
 use meridian_terminal::output::Page;
 use meridian_terminal::table::Column::{Number, Text};
-use meridian_terminal::{human, timestamp, table};
+use meridian_terminal::{human, table, timestamp};
 use serde_json::{Value, json};
 
 use crate::text;
@@ -29,7 +29,8 @@ pub fn detail_page(invoice: &v1::Invoice, credit_notes: &[v1::Invoice]) -> Page 
     let mut page = Page::default();
     page.line(title(invoice));
     let early = if invoice.early { ", before the end of the month" } else { "" };
-    let sealed = (invoice.sealed_at_ms > 0).then(|| format!("{}{early}", timestamp::format_utc(invoice.sealed_at_ms)));
+    let sealed =
+        (invoice.sealed_at_ms > 0).then(|| format!("{}{early}", timestamp::format_utc(invoice.sealed_at_ms)));
     let card = (!invoice.rate_card.is_empty())
         .then(|| format!("{}, version {}", invoice.rate_card, invoice.rate_card_version));
     for (name, value) in [

@@ -53,7 +53,12 @@ pub async fn fetch(
     invoice_ref: &v1::InvoiceRef,
     format: Format,
 ) -> Result<v1::GetInvoiceResponse, Failure> {
-    with_suggestions(admin, [ResourceName::Organisation(&invoice_ref.organisation)], admin.invoice(invoice_ref.clone(), format).await).await
+    with_suggestions(
+        admin,
+        [ResourceName::Organisation(&invoice_ref.organisation)],
+        admin.invoice(invoice_ref.clone(), format).await,
+    )
+    .await
 }
 
 /// Fetches an invoice, and fails if it is still a draft.
@@ -77,7 +82,8 @@ mod tests {
     fn distinguishes_number_from_organisation() {
         let invoice_ref = |invoice: &str, month: Option<&str>| {
             let invoice_ref =
-                InvoiceSelector { invoice: invoice.into(), month: month.map(|month| month.parse().unwrap()) }.to_ref();
+                InvoiceSelector { invoice: invoice.into(), month: month.map(|month| month.parse().unwrap()) }
+                    .to_ref();
             [invoice_ref.number, invoice_ref.organisation, invoice_ref.month]
         };
         assert_eq!(invoice_ref("inv-7", None), ["INV-000007", "", ""]);

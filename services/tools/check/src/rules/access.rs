@@ -19,12 +19,15 @@ pub fn check_certificates(facts: &ClusterFacts) -> Vec<Finding> {
         // Use the node's own clock, since the node validates certificates against it.
         let now = condition.answered_at_ms;
         // An expired certificate is refused too, and has its own finding.
-        let is_rejected = |certificate: &&CertificateEnd| !certificate.refusal.is_empty() && certificate.expires_at_ms > now;
-        if let Some(CertificateEnd { listener, refusal, .. }) = condition.certificates.iter().find(is_rejected)
+        let is_rejected = |certificate: &&CertificateEnd| {
+            !certificate.refusal.is_empty() && certificate.expires_at_ms > now
+        };
+        if let Some(CertificateEnd { listener, refusal, .. }) =
+            condition.certificates.iter().find(is_rejected)
         {
             let message = format!("the certificate of the {listener} listener is rejected: {refusal}");
-            let finding =
-                Finding::new(Check::Certificates, Verdict::Problem, message).at_node(&node.info.region, node.info.id);
+            let finding = Finding::new(Check::Certificates, Verdict::Problem, message)
+                .at_node(&node.info.region, node.info.id);
             return Some(finding.with_advice(
                 "Replace the certificate files; the node reloads them automatically",
                 "docs/operate/tls.md#rotate-certificates",
@@ -48,7 +51,10 @@ fn check_expiry(node: &NodeFacts, certificate: &CertificateEnd, now: u64) -> Fin
     let message = if remaining.is_zero() {
         format!("the {kind} of the {listener} listener expired at {expires_at}")
     } else {
-        format!("the {kind} of the {listener} listener expires in {}, at {expires_at}", human::approx_time(remaining))
+        format!(
+            "the {kind} of the {listener} listener expires in {}, at {expires_at}",
+            human::approx_time(remaining)
+        )
     };
     Finding::new(Check::Certificates, verdict, message)
         .at_node(&node.info.region, node.info.id)
@@ -82,7 +88,9 @@ pub fn check_listeners(facts: &ClusterFacts) -> Vec<Finding> {
         let findings: Vec<Finding> = details.into_iter().map(finding).collect();
         if findings.is_empty() {
             let details = "all non-loopback listeners use TLS, and clients must authenticate";
-            return vec![Finding::new(Check::Access, Verdict::Ok, details).at_node(&node.info.region, node.info.id)];
+            return vec![
+                Finding::new(Check::Access, Verdict::Ok, details).at_node(&node.info.region, node.info.id),
+            ];
         }
         findings
     };

@@ -24,7 +24,8 @@ pub fn check_sync_latency(facts: &ClusterFacts) -> Vec<Finding> {
 fn node_sync_latency(node: &NodeFacts) -> Option<Finding> {
     let condition = node.condition()?;
     let finding = |verdict, message| {
-        let finding = Finding::new(Check::DiskSync, verdict, message).at_node(&node.info.region, node.info.id);
+        let finding =
+            Finding::new(Check::DiskSync, verdict, message).at_node(&node.info.region, node.info.id);
         finding.with_advice("Use a dedicated local SSD", "docs/operate/configuration.md#recommended-settings")
     };
     let Some(syncs) = &condition.disk_syncs else {
@@ -58,14 +59,20 @@ fn node_space(node: &NodeFacts) -> Option<Finding> {
     if let Some(remaining) = full_in {
         message += &format!("; at the current rate it will be full in {}", human::approx_time(remaining));
     }
-    let finding = Finding::new(Check::DiskSpace, threshold_verdict(used_percent, USED_WARNING_PERCENT, USED_PROBLEM_PERCENT).max(forecast_verdict), message);
-    let finding = finding.at_node(&node.info.region, node.info.id).with_measurement(used_percent as f64, USED_WARNING_PERCENT as f64, "percent");
-    Some(
-        finding.with_advice(
-            "Enlarge the disk; stored data is not affected",
-            "docs/operate/failures.md#a-disk-is-full",
-        ),
-    )
+    let finding = Finding::new(
+        Check::DiskSpace,
+        threshold_verdict(used_percent, USED_WARNING_PERCENT, USED_PROBLEM_PERCENT).max(forecast_verdict),
+        message,
+    );
+    let finding = finding.at_node(&node.info.region, node.info.id).with_measurement(
+        used_percent as f64,
+        USED_WARNING_PERCENT as f64,
+        "percent",
+    );
+    Some(finding.with_advice(
+        "Enlarge the disk; stored data is not affected",
+        "docs/operate/failures.md#a-disk-is-full",
+    ))
 }
 
 pub fn check_data(facts: &ClusterFacts) -> Vec<Finding> {

@@ -25,12 +25,14 @@ fn check_link(facts: &ClusterFacts, link: &WorldLink) -> Option<Finding> {
     let status = link.link.as_ref()?;
     let origin = &link.origin;
     let lag = Duration::from_millis(status.backlog.unwrap_or_default().oldest_ms);
-    let finding = |verdict, message: String| Finding::new(Check::Links, verdict, message).in_region(&link.region);
+    let finding =
+        |verdict, message: String| Finding::new(Check::Links, verdict, message).in_region(&link.region);
     let network_manual = "docs/operate/failures.md#a-link-between-regions-fails";
     Some(match link.state() {
         State::Unspecified => return None,
         State::Faulted => {
-            let reason = status.faults.first().map(|fault| format!(": {}", fault.message)).unwrap_or_default();
+            let reason =
+                status.faults.first().map(|fault| format!(": {}", fault.message)).unwrap_or_default();
             finding(Verdict::Problem, format!("mirroring from {origin} has stopped with a fault{reason}"))
                 .with_advice(
                     "Preserve the data in both regions; do not delete anything",

@@ -1,6 +1,6 @@
 //! Checks that regions and nodes are reachable and in service.
 
-use super::super::facts::{ClusterFacts, NodeFacts, NoReport};
+use super::super::facts::{ClusterFacts, NoReport, NodeFacts};
 use super::super::finding::{Check, Finding, Verdict};
 
 pub fn check(facts: &ClusterFacts) -> Vec<Finding> {

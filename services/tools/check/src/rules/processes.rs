@@ -16,9 +16,17 @@ pub fn check_open_files(facts: &ClusterFacts) -> Vec<Finding> {
         let (open, limit) = (condition.open_files?, condition.most_open_files?);
         let percent = open.saturating_mul(100) / limit.max(1);
         let message = format!("{} of {} allowed files are open", human::count(open), human::count(limit));
-        let finding = Finding::new(Check::OpenFiles, threshold_verdict(percent, OPEN_FILES_WARNING_PERCENT, OPEN_FILES_PROBLEM_PERCENT), message);
+        let finding = Finding::new(
+            Check::OpenFiles,
+            threshold_verdict(percent, OPEN_FILES_WARNING_PERCENT, OPEN_FILES_PROBLEM_PERCENT),
+            message,
+        );
         let finding = finding.at_node(&node.info.region, node.info.id);
-        let finding = finding.with_measurement(open as f64, limit as f64 * OPEN_FILES_WARNING_PERCENT as f64 / 100.0, "files");
+        let finding = finding.with_measurement(
+            open as f64,
+            limit as f64 * OPEN_FILES_WARNING_PERCENT as f64 / 100.0,
+            "files",
+        );
         Some(finding.with_advice("Increase LimitNOFILE= in the node's systemd unit", MANUAL))
     };
     facts.nodes.iter().filter_map(check_node).collect()

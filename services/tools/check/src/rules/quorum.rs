@@ -12,7 +12,13 @@ const SETTINGS_MANUAL: &str = "docs/operate/configuration.md#recommended-setting
 pub fn check(facts: &ClusterFacts) -> Vec<Finding> {
     let regions = facts.overview.regions.iter().map(|region| region.name.as_str());
     let mut findings: Vec<Finding> = regions
-        .flat_map(|region| [Some(check_node_count(facts, region)), check_replication(facts, region), check_shared_hosts(facts, region)])
+        .flat_map(|region| {
+            [
+                Some(check_node_count(facts, region)),
+                check_replication(facts, region),
+                check_shared_hosts(facts, region),
+            ]
+        })
         .flatten()
         .collect();
     findings.extend(check_catalog(facts));
@@ -74,30 +80,27 @@ fn check_replication(facts: &ClusterFacts, region: &str) -> Option<Finding> {
         odd => (Verdict::Ok, format!("{odd} replicas per shard, of which {} can fail", odd / 2)),
     };
     let finding = Finding::new(Check::Quorum, verdict, message).in_region(region);
-    Some(
-        finding.with_advice(
-            "Set an odd replication factor, usually 3, with `meridian region set-replication`",
-            SETTINGS_MANUAL,
-        ),
-    )
+    Some(finding.with_advice(
+        "Set an odd replication factor, usually 3, with `meridian region set-replication`",
+        SETTINGS_MANUAL,
+    ))
 }
 
 /// Warns if several nodes of a region run on the same host.
 fn check_shared_hosts(facts: &ClusterFacts, region: &str) -> Option<Finding> {
     let mut hosts: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
-    for NodeFacts { info, .. } in facts.nodes_in_service(region).filter(|node| !node.info.endpoint.is_empty()) {
+    for NodeFacts { info, .. } in facts.nodes_in_service(region).filter(|node| !node.info.endpoint.is_empty())
+    {
         hosts.entry(host_or_address(&info.endpoint)).or_default().push(info.id);
     }
     let (host, nodes) = hosts.into_iter().find(|(_, nodes)| nodes.len() > 1)?;
     let message =
         format!("nodes {} share the host {host} and would fail together", facts.names.labels(&nodes));
     let finding = Finding::new(Check::Quorum, Verdict::Warning, message).in_region(region);
-    Some(
-        finding.with_advice(
-            "Run each node on its own machine",
-            "docs/get-started/install.md#three-nodes-on-three-hosts",
-        ),
-    )
+    Some(finding.with_advice(
+        "Run each node on its own machine",
+        "docs/get-started/install.md#three-nodes-on-three-hosts",
+    ))
 }
 
 /// Checks that the catalog keeps its quorum after the loss of any one region.

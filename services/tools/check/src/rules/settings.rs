@@ -48,20 +48,23 @@ fn check_feature_level(facts: &ClusterFacts) -> Option<Finding> {
         facts.names.labels(&behind)
     );
     let finding = Finding::new(Check::Versions, Verdict::Warning, message);
-    let finding = finding.with_measurement(facts.overview.feature_level.into(), highest.into(), "feature level");
+    let finding =
+        finding.with_measurement(facts.overview.feature_level.into(), highest.into(), "feature level");
     Some(finding.with_advice("Upgrade the listed nodes", "docs/operate/upgrading.md#feature-levels"))
 }
 
 pub fn check(facts: &ClusterFacts) -> Vec<Finding> {
     let regions = facts.overview.regions.iter().filter_map(|region| check_placement(facts, &region.name));
-    let mut findings: Vec<Finding> = regions.chain(facts.nodes.iter().filter_map(check_simulated_wan)).collect();
+    let mut findings: Vec<Finding> =
+        regions.chain(facts.nodes.iter().filter_map(check_simulated_wan)).collect();
     findings.extend(facts.nodes.iter().filter_map(|node| check_election_timeout(facts, node)));
     findings
 }
 
 /// Checks that all nodes of a region have the same `[placement]` settings.
 fn check_placement(facts: &ClusterFacts, region: &str) -> Option<Finding> {
-    let mut nodes = facts.nodes_in_service(region).filter_map(|node| Some((node.info.id, &node.settings()?.placement)));
+    let mut nodes =
+        facts.nodes_in_service(region).filter_map(|node| Some((node.info.id, &node.settings()?.placement)));
     let (first, placement) = nodes.next()?;
     let other = nodes.find(|(_, other)| *other != placement);
     let (verdict, message) = match other {
@@ -84,7 +87,10 @@ fn check_simulated_wan(node: &NodeFacts) -> Option<Finding> {
         let message = "the [wan] section adds simulated latency between regions";
         let finding =
             Finding::new(Check::Settings, Verdict::Problem, message).at_node(&node.info.region, node.info.id);
-        finding.with_advice("Remove the section; it is only for local clusters", "docs/reference/configuration.md")
+        finding.with_advice(
+            "Remove the section; it is only for local clusters",
+            "docs/reference/configuration.md",
+        )
     };
     (max_round_trip > Duration::ZERO).then(finding)
 }
@@ -99,7 +105,9 @@ fn check_election_timeout(facts: &ClusterFacts, node: &NodeFacts) -> Option<Find
     let (verdict, message) = if configured < required {
         (
             Verdict::Problem,
-            format!("raft.election_min is {configured}, but the latency between regions requires at least {required}"),
+            format!(
+                "raft.election_min is {configured}, but the latency between regions requires at least {required}"
+            ),
         )
     } else {
         (Verdict::Ok, format!("raft.election_min is {configured}; at least {required} is required"))

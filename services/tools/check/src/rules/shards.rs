@@ -12,7 +12,8 @@ pub fn check(facts: &ClusterFacts) -> Vec<Finding> {
 
 fn check_region(facts: &ClusterFacts, region: &RegionFacts) -> Finding {
     let shards = &region.shards.shards;
-    let count = |predicate: &dyn Fn(&Shard) -> bool| shards.iter().filter(|shard| predicate(shard)).count() as u64;
+    let count =
+        |predicate: &dyn Fn(&Shard) -> bool| shards.iter().filter(|shard| predicate(shard)).count() as u64;
     let replicas = facts.nodes_in_service(&region.name).count().min(region.topology.replication as usize);
     let leaderless = count(&|shard| shard.leader.is_none());
     let damaged = count(&|shard| shard.damaged);
@@ -34,14 +35,19 @@ fn check_region(facts: &ClusterFacts, region: &RegionFacts) -> Finding {
             "docs/operate/failures.md#data-is-damaged",
         )
     } else if under_replicated > 0 {
-        let message = format!("{} with fewer than {replicas} replicas", human::pluralise(under_replicated, "shard"));
-        finding(Verdict::Warning, message).with_measurement(under_replicated as f64, 1.0, "shards").with_advice(
-            "Follow the progress of the missing replicas with `meridian shard list`",
-            "docs/operate/nodes.md#rebalance-shards",
-        )
-    } else {
         let message =
-            format!("{}, each with a leader and all replicas", human::pluralise(shards.len() as u64, "shard"));
+            format!("{} with fewer than {replicas} replicas", human::pluralise(under_replicated, "shard"));
+        finding(Verdict::Warning, message)
+            .with_measurement(under_replicated as f64, 1.0, "shards")
+            .with_advice(
+                "Follow the progress of the missing replicas with `meridian shard list`",
+                "docs/operate/nodes.md#rebalance-shards",
+            )
+    } else {
+        let message = format!(
+            "{}, each with a leader and all replicas",
+            human::pluralise(shards.len() as u64, "shard")
+        );
         finding(Verdict::Ok, message)
     }
 }

@@ -11,7 +11,7 @@ use meridian_sdk::v1::{
     WorldLink, WorldRegion,
 };
 
-use super::super::facts::{ClockReading, ClusterFacts, NodeFacts, RegionFacts, NoReport, NodeReport};
+use super::super::facts::{ClockReading, ClusterFacts, NoReport, NodeFacts, NodeReport, RegionFacts};
 use super::super::finding::Verdict::{Ok as Fine, Problem, Warning};
 use super::super::finding::{Check, Finding, Verdict};
 use super::evaluate;
@@ -101,7 +101,7 @@ fn healthy_cluster() -> ClusterFacts {
         pairs.filter(|(origin, region)| origin != region).map(|(origin, region)| link(origin, region));
     let region_facts = |name: &&str| {
         let members: Vec<u32> = rows.iter().filter(|row| row.region == **name).map(|row| row.id).collect();
-        let shard = Shard { leader: members.first().copied(),  members, ..Shard::default() };
+        let shard = Shard { leader: members.first().copied(), members, ..Shard::default() };
         RegionFacts {
             name: (*name).into(),
             topology: GetTopologyResponse { replication: 3, ..GetTopologyResponse::default() },
@@ -165,7 +165,9 @@ fn shrink(facts: &mut ClusterFacts, region: &str, size: usize) {
     });
     let members: Vec<u32> = facts.nodes_in_service(region).map(|node| node.info.id).collect();
     let region_facts = facts.regions.iter_mut().filter(|region_facts| region_facts.name == region);
-    region_facts.flat_map(|region_facts| &mut region_facts.shards.shards).for_each(|shard| shard.members.clone_from(&members));
+    region_facts
+        .flat_map(|region_facts| &mut region_facts.shards.shards)
+        .for_each(|shard| shard.members.clone_from(&members));
     facts.overview.catalog_voters = facts.nodes.iter().map(|node| node.info.id).collect();
 }
 
@@ -179,7 +181,10 @@ const CASES: &[Case] = &[
         |facts| facts.nodes[1].report = Err(NoReport::RequestFailed("refused".into())),
         &[(Check::Nodes, Problem, "2", "refused")],
     ),
-    (|facts| facts.nodes[1].report = Err(NoReport::OldVersion), &[(Check::Nodes, Warning, "2", "version 0.1.0")]),
+    (
+        |facts| facts.nodes[1].report = Err(NoReport::OldVersion),
+        &[(Check::Nodes, Warning, "2", "version 0.1.0")],
+    ),
     (
         |facts| {
             facts.overview.regions[1].unreachable = "no answer".into();
@@ -228,8 +233,11 @@ const CASES: &[Case] = &[
             let backlog = Backlog { events: 9, oldest_ms: 300_000, ..Backlog::default() };
             facts.overview.links[0].link.as_mut().unwrap().backlog = Some(backlog);
             // This link is catching up, so it produces no finding.
-            facts.overview.links[1] =
-                WorldLink { caught_up_in_ms: Some(9), region: "ap".into(), ..facts.overview.links[0].clone() };
+            facts.overview.links[1] = WorldLink {
+                caught_up_in_ms: Some(9),
+                region: "ap".into(),
+                ..facts.overview.links[0].clone()
+            };
         },
         &[(Check::Links, Problem, "eu", "the mirror of us is 5 min behind and is not catching up")],
     ),
@@ -438,7 +446,8 @@ const CASES: &[Case] = &[
 fn skipping_development_check_runs_readiness_checks() {
     let mut facts = healthy_cluster();
     facts.nodes.iter_mut().for_each(|node| node.info.endpoint = "http://127.0.0.1:7401".into());
-    let checks = |skip: &[Check]| evaluate(&facts, skip).iter().map(|finding| finding.check).collect::<Vec<_>>();
+    let checks =
+        |skip: &[Check]| evaluate(&facts, skip).iter().map(|finding| finding.check).collect::<Vec<_>>();
     assert!(!checks(&[]).contains(&Check::Clocks), "it follows from the first");
     let checked = checks(&[Check::Development]);
     assert!(checked.contains(&Check::Clocks) && !checked.contains(&Check::Development), "{checked:?}");
@@ -479,7 +488,10 @@ fn manual_links_resolve() {
                 text.replace(' ', "-")
             };
             let headings = text.lines().filter(|line| line.starts_with('#'));
-            assert!(heading.is_empty() || headings.map(anchor).any(|candidate| candidate == heading), "{manual}");
+            assert!(
+                heading.is_empty() || headings.map(anchor).any(|candidate| candidate == heading),
+                "{manual}"
+            );
             link_count += 1;
         }
     }

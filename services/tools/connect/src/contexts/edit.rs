@@ -93,7 +93,8 @@ fn remove(file: &mut DocumentMut, name: &str) {
 
 fn remove_current(file: &mut DocumentMut) {
     if let Some((key, _)) = file.as_table_mut().remove_entry(CURRENT) {
-        let prefix = key.leaf_decor().prefix().and_then(|prefix| prefix.as_str()).unwrap_or_default().to_owned();
+        let prefix =
+            key.leaf_decor().prefix().and_then(|prefix| prefix.as_str()).unwrap_or_default().to_owned();
         keep_detached_comments(file, &prefix, isize::MIN);
     }
 }
@@ -101,7 +102,8 @@ fn remove_current(file: &mut DocumentMut) {
 /// Preserves the comments above a removed item that a blank line separates from it. They move above the next table, or
 /// to the end of the file.
 fn keep_detached_comments(file: &mut DocumentMut, prefix: &str, position: isize) {
-    let Some((detached, _)) = prefix.rsplit_once("\n\n").filter(|(detached, _)| !detached.trim().is_empty()) else {
+    let Some((detached, _)) = prefix.rsplit_once("\n\n").filter(|(detached, _)| !detached.trim().is_empty())
+    else {
         return;
     };
     let detached = format!("{detached}\n");
@@ -193,17 +195,25 @@ endpoints = ["http://127.0.0.1:7401"]
     fn removes_only_attached_comments() {
         let without_prod = apply_edit(FILE, |contexts| _ = contexts.delete(&name("prod")).unwrap());
         assert!(
-            without_prod.contains("# Clusters of the shop.\n") && without_prod.contains("# Mine.\n[contexts.lab]"),
+            without_prod.contains("# Clusters of the shop.\n")
+                && without_prod.contains("# Mine.\n[contexts.lab]"),
             "{without_prod}"
         );
-        assert!(!without_prod.contains("most of the time") && !without_prod.contains("Ask ops"), "{without_prod}");
+        assert!(
+            !without_prod.contains("most of the time") && !without_prod.contains("Ask ops"),
+            "{without_prod}"
+        );
         let without_both = apply_edit(&without_prod, |contexts| _ = contexts.delete(&name("lab")).unwrap());
-        assert!(without_both.contains("# Clusters of the shop.\n") && without_both.contains("# The end."), "{without_both}");
+        assert!(
+            without_both.contains("# Clusters of the shop.\n") && without_both.contains("# The end."),
+            "{without_both}"
+        );
     }
 
     #[test]
     fn creates_file_and_preserves_inline_tables() {
-        let created = apply_edit("", |contexts| contexts.add(name("prod"), Context::default(), false).unwrap());
+        let created =
+            apply_edit("", |contexts| contexts.add(name("prod"), Context::default(), false).unwrap());
         assert_eq!(created, "current = \"prod\"\n\n[contexts.prod]\n");
         let inline = "contexts = { prod = { region = \"us\" }, lab = { region = \"eu\" } }\n";
         let moved = apply_edit(inline, |contexts| {

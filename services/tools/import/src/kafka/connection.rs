@@ -13,7 +13,7 @@ use kafka_protocol::messages::{
     ApiKey, ApiVersionsRequest, RequestHeader, ResponseHeader, SaslAuthenticateRequest, SaslHandshakeRequest,
 };
 use kafka_protocol::protocol::{Decodable as _, Encodable as _, HeaderVersion as _, Request, StrBytes};
-use meridian_tls::{MaybeTlsStream, TlsError, ServerIdentity};
+use meridian_tls::{MaybeTlsStream, ServerIdentity, TlsError};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -21,7 +21,7 @@ use uuid::Uuid;
 
 use super::scram::{self, Scram};
 use crate::ImportError;
-use crate::settings::{Address, SaslCredentials, SaslMechanism, KafkaSettings};
+use crate::settings::{Address, KafkaSettings, SaslCredentials, SaslMechanism};
 
 /// The timeout for each step up to the first response.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -43,8 +43,13 @@ impl Connection {
     pub async fn open(address: &Address, settings: &KafkaSettings) -> Result<Self, ImportError> {
         let stream = dial(address, settings).await?;
         let client_id = settings.client_id.clone().into();
-        let mut connection =
-            Self { address: address.clone(), stream, client_id, api_versions: HashMap::new(), correlation_id: 0 };
+        let mut connection = Self {
+            address: address.clone(),
+            stream,
+            client_id,
+            api_versions: HashMap::new(),
+            correlation_id: 0,
+        };
         connection.fetch_api_versions().await?;
         if let Some(credentials) = &settings.credentials {
             connection.authenticate(credentials).await?;
@@ -55,20 +60,24 @@ impl Connection {
     /// Returns the highest of `versions` that the broker supports.
     pub fn version<R: Request>(&self, versions: RangeInclusive<i16>) -> Result<i16, ImportError> {
         let supported = self.api_versions.get(&R::KEY);
-        versions.rev().find(|version| supported.is_some_and(|range| range.contains(version))).ok_or_else(|| {
-            let name = ApiKey::try_from(R::KEY).map(|key| format!("{key:?}")).unwrap_or_default();
-            ImportError::Rejected(format!(
-                "{} does not support a compatible version of the {name} request: specify a broker (not a \
+        versions.rev().find(|version| supported.is_some_and(|range| range.contains(version))).ok_or_else(
+            || {
+                let name = ApiKey::try_from(R::KEY).map(|key| format!("{key:?}")).unwrap_or_default();
+                ImportError::Rejected(format!(
+                    "{} does not support a compatible version of the {name} request: specify a broker (not a \
                  controller) that runs Kafka 1.1 or later",
-                self.address
-            ))
-        })
+                    self.address
+                ))
+            },
+        )
     }
 
     pub async fn call<R: Request>(&mut self, request: &R, version: i16) -> Result<R::Response, ImportError> {
         let response = timeout(REQUEST_TIMEOUT, self.exchange(request, version)).await;
         let response = response.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-        response.map_err(|error| ImportError::Unreachable(format!("{}: {}", self.address, describe_io_error(&error))))
+        response.map_err(|error| {
+            ImportError::Unreachable(format!("{}: {}", self.address, describe_io_error(&error)))
+        })
     }
 
     async fn exchange<R: Request>(&mut self, request: &R, version: i16) -> io::Result<R::Response> {
@@ -115,7 +124,8 @@ impl Connection {
         let address = &self.address;
         match response.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
             Ok(response) => {
-                let supported = response.api_keys.iter().map(|api| (api.api_key, api.min_version..=api.max_version));
+                let supported =
+                    response.api_keys.iter().map(|api| (api.api_key, api.min_version..=api.max_version));
                 self.api_versions = supported.collect();
                 Ok(())
             }
@@ -143,13 +153,19 @@ impl Connection {
             let mechanisms: Vec<&str> = response.mechanisms.iter().map(StrBytes::as_str).collect();
             return Err(ImportError::Input(match ResponseError::try_from_code(response.error_code) {
                 Some(ResponseError::UnsupportedSaslMechanism) if !mechanisms.is_empty() => {
-                    format!("{address} does not support {name}: set sasl.mechanism to {}", mechanisms.join(" or "))
+                    format!(
+                        "{address} does not support {name}: set sasl.mechanism to {}",
+                        mechanisms.join(" or ")
+                    )
                 }
                 _ => format!("{address} does not use SASL: set security.protocol to PLAINTEXT or SSL"),
             }));
         }
         if credentials.mechanism == SaslMechanism::Plain {
-            return self.sasl_step(credentials, format!("\0{}\0{}", credentials.user, credentials.password)).await.map(drop);
+            return self
+                .sasl_step(credentials, format!("\0{}\0{}", credentials.user, credentials.password))
+                .await
+                .map(drop);
         }
         let unverified = || {
             ImportError::Rejected(format!(
@@ -158,12 +174,22 @@ impl Connection {
         };
         let nonce = Uuid::new_v4().simple().to_string();
         let scram = Scram::new(credentials, &nonce);
-        let (second, expected) = scram.client_final(&self.sasl_step(credentials, scram.client_first()).await?).ok_or_else(unverified)?;
-        if scram::verify_server_signature(&self.sasl_step(credentials, second).await?, &expected) { Ok(()) } else { Err(unverified()) }
+        let (second, expected) = scram
+            .client_final(&self.sasl_step(credentials, scram.client_first()).await?)
+            .ok_or_else(unverified)?;
+        if scram::verify_server_signature(&self.sasl_step(credentials, second).await?, &expected) {
+            Ok(())
+        } else {
+            Err(unverified())
+        }
     }
 
     /// Sends one SASL message and returns the broker's reply.
-    async fn sasl_step(&mut self, credentials: &SaslCredentials, message: String) -> Result<String, ImportError> {
+    async fn sasl_step(
+        &mut self,
+        credentials: &SaslCredentials,
+        message: String,
+    ) -> Result<String, ImportError> {
         let request = SaslAuthenticateRequest::default().with_auth_bytes(message.into());
         let response = self.call(&request, self.version::<SaslAuthenticateRequest>(0..=2)?).await?;
         if response.error_code == 0 {
@@ -198,9 +224,11 @@ async fn dial(address: &Address, settings: &KafkaSettings) -> Result<MaybeTlsStr
             Err(ImportError::Input(format!("{address} does not use TLS: {plaintext_hint}")))
         }
         // This also happens if a plaintext broker reads the handshake as a request, or if the broker is stopping.
-        Err(_) | Ok(Err(TlsError::ConnectionClosed | TlsError::Other(_))) => Err(ImportError::Unreachable(format!(
-            "the TLS handshake with {address} failed; if the broker does not use TLS, {plaintext_hint}"
-        ))),
+        Err(_) | Ok(Err(TlsError::ConnectionClosed | TlsError::Other(_))) => {
+            Err(ImportError::Unreachable(format!(
+                "the TLS handshake with {address} failed; if the broker does not use TLS, {plaintext_hint}"
+            )))
+        }
         Ok(Err(error @ TlsError::UnknownAuthority { .. })) => Err(ImportError::Rejected(format!(
             "{address}: {error}. Set ssl.truststore.location to a PEM file with the CA certificates"
         ))),

@@ -40,11 +40,17 @@ impl KafkaClient {
             let response = self.call(broker, 0..=4, |_| ListGroupsRequest::default()).await?;
             check_error_code(response.error_code, || "the list of groups".to_owned())?;
             // Skip Kafka Connect workers, which do not consume topics as a group.
-            let is_consumer = |group: &ListedGroup| matches!(group.protocol_type.as_str(), "" | "consumer" | SHARE_PROTOCOL);
-            let selected = response.groups.into_iter().filter(|group| is_consumer(group) && is_selected(&group.group_id));
+            let is_consumer = |group: &ListedGroup| {
+                matches!(group.protocol_type.as_str(), "" | "consumer" | SHARE_PROTOCOL)
+            };
+            let selected = response
+                .groups
+                .into_iter()
+                .filter(|group| is_consumer(group) && is_selected(&group.group_id));
             listed.extend(selected.map(|group| (group.group_id.to_string(), (broker, group))));
         }
-        let requests: Vec<_> = listed.into_values().map(|(broker, group)| self.describe_group(broker, group)).collect();
+        let requests: Vec<_> =
+            listed.into_values().map(|(broker, group)| self.describe_group(broker, group)).collect();
         stream::iter(requests).buffered(CONCURRENT_GROUPS).try_collect().await
     }
 
@@ -77,7 +83,10 @@ impl KafkaClient {
             for partition in topic.partitions {
                 let Some(next) = KafkaOffset::from_wire(partition.committed_offset) else { continue };
                 let metadata = partition.metadata.unwrap_or_default().to_string();
-                positions.insert(TopicPartition::new(&topic.name, partition.partition_index), CommittedOffset { next, metadata });
+                positions.insert(
+                    TopicPartition::new(&topic.name, partition.partition_index),
+                    CommittedOffset { next, metadata },
+                );
             }
         }
         Ok(Group { name: id.to_string(), is_share: false, has_members, positions })
@@ -122,7 +131,9 @@ mod tests {
                 ApiKey::ApiVersions => {
                     let offer = |key| ApiVersion::default().with_api_key(key as i16).with_max_version(7);
                     let offered = [ApiKey::ListGroups, ApiKey::OffsetFetch].map(offer);
-                    ApiVersionsResponse::default().with_api_keys(offered.into()).encode(&mut response, version)
+                    ApiVersionsResponse::default()
+                        .with_api_keys(offered.into())
+                        .encode(&mut response, version)
                 }
                 ApiKey::ListGroups => {
                     let groups = GROUPS.map(|(id, kind, state)| {

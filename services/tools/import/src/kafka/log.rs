@@ -14,8 +14,8 @@ use uuid::Uuid;
 
 use super::{KafkaClient, check_error_code};
 use crate::ImportError;
-use crate::offset_map::KafkaOffset;
 use crate::convert::FetchedRecords;
+use crate::offset_map::KafkaOffset;
 
 const READ_COMMITTED: i8 = 1;
 /// How long a broker waits for records before it returns an empty fetch.
@@ -74,7 +74,8 @@ impl KafkaClient {
     ) -> Result<HashMap<TopicPartition, KafkaOffset>, ImportError> {
         let mut by_leader: BTreeMap<BrokerId, Vec<&TopicPartition>> = BTreeMap::new();
         for (topic_partition, leader) in topic_partitions {
-            let leader = leader.ok_or_else(|| ImportError::Unreachable(format!("{topic_partition} has no leader")))?;
+            let leader =
+                leader.ok_or_else(|| ImportError::Unreachable(format!("{topic_partition} has no leader")))?;
             by_leader.entry(leader).or_default().push(topic_partition);
         }
         let timestamp = if spec == OffsetSpec::Start { -2 } else { -1 };
@@ -101,14 +102,16 @@ impl KafkaClient {
                 for partition in topic.partitions {
                     let topic_partition = TopicPartition::new(&topic.name, partition.partition_index);
                     check_error_code(partition.error_code, || topic_partition.to_string())?;
-                    offsets.extend(KafkaOffset::from_wire(partition.offset).map(|offset| (topic_partition, offset)));
+                    offsets.extend(
+                        KafkaOffset::from_wire(partition.offset).map(|offset| (topic_partition, offset)),
+                    );
                 }
             }
         }
         match topic_partitions.iter().find(|(topic_partition, _)| !offsets.contains_key(topic_partition)) {
-            Some((topic_partition, _)) => {
-                Err(ImportError::Unreachable(format!("Kafka did not return the end offset of {topic_partition}")))
-            }
+            Some((topic_partition, _)) => Err(ImportError::Unreachable(format!(
+                "Kafka did not return the end offset of {topic_partition}"
+            ))),
             None => Ok(offsets),
         }
     }
@@ -129,7 +132,11 @@ impl KafkaClient {
                         .with_partition_max_bytes(PARTITION_MAX_BYTES)
                 });
                 let topic = FetchTopic::default().with_partitions(partitions.collect());
-                if version >= FETCH_TOPIC_ID_VERSION { topic.with_topic_id(item[0].1) } else { topic.with_topic(item[0].0.topic_name()) }
+                if version >= FETCH_TOPIC_ID_VERSION {
+                    topic.with_topic_id(item[0].1)
+                } else {
+                    topic.with_topic(item[0].0.topic_name())
+                }
             });
             FetchRequest::default()
                 .with_max_wait_ms(FETCH_MAX_WAIT_MS)
@@ -138,20 +145,40 @@ impl KafkaClient {
                 .with_isolation_level(READ_COMMITTED)
                 .with_topics(topics.collect())
         };
-        let max_version = if targets.iter().any(|(_, id, _)| id.is_nil()) { FETCH_TOPIC_ID_VERSION - 1 } else { FETCH_TOPIC_ID_VERSION };
+        let max_version = if targets.iter().any(|(_, id, _)| id.is_nil()) {
+            FETCH_TOPIC_ID_VERSION - 1
+        } else {
+            FETCH_TOPIC_ID_VERSION
+        };
         let response = self.call(leader, 4..=max_version, request).await?;
         check_error_code(response.error_code, || "events".to_owned())?;
-        let names: HashMap<Uuid, &str> = targets.iter().map(|(topic_partition, id, _)| (*id, &*topic_partition.topic)).collect();
+        let names: HashMap<Uuid, &str> =
+            targets.iter().map(|(topic_partition, id, _)| (*id, &*topic_partition.topic)).collect();
         let mut data_by_partition = HashMap::new();
         for topic in response.responses {
             let by_id = names.get(&topic.topic_id).filter(|_| topic.topic.is_empty());
             let name = by_id.copied().unwrap_or(topic.topic.as_str());
-            data_by_partition.extend(topic.partitions.into_iter().map(|item| (TopicPartition::new(name, item.partition_index), item)));
+            data_by_partition.extend(
+                topic
+                    .partitions
+                    .into_iter()
+                    .map(|item| (TopicPartition::new(name, item.partition_index), item)),
+            );
         }
         // Honour the throttle time, because a broker returns empty responses to a client over its quota.
-        tokio::time::sleep(std::time::Duration::from_millis(response.throttle_time_ms.clamp(0, 30_000) as u64))
-            .await;
-        Ok(targets.iter().map(|(topic_partition, ..)| to_fetch_result(topic_partition, data_by_partition.remove(*topic_partition).unwrap_or_default())).collect())
+        tokio::time::sleep(std::time::Duration::from_millis(
+            response.throttle_time_ms.clamp(0, 30_000) as u64
+        ))
+        .await;
+        Ok(targets
+            .iter()
+            .map(|(topic_partition, ..)| {
+                to_fetch_result(
+                    topic_partition,
+                    data_by_partition.remove(*topic_partition).unwrap_or_default(),
+                )
+            })
+            .collect())
     }
 }
 
@@ -163,7 +190,11 @@ fn to_fetch_result(topic_partition: &TopicPartition, data: PartitionData) -> Fet
         return FetchResult::Failed(error);
     }
     let aborted = data.aborted_transactions.into_iter().flatten();
-    let aborted = aborted
-        .map(|item| (ProducerId(item.producer_id.0), KafkaOffset::from_wire(item.first_offset).unwrap_or_default()));
-    FetchResult::Records(FetchedRecords { records: data.records.unwrap_or_default(), aborted: aborted.collect() })
+    let aborted = aborted.map(|item| {
+        (ProducerId(item.producer_id.0), KafkaOffset::from_wire(item.first_offset).unwrap_or_default())
+    });
+    FetchResult::Records(FetchedRecords {
+        records: data.records.unwrap_or_default(),
+        aborted: aborted.collect(),
+    })
 }

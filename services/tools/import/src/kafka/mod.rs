@@ -17,8 +17,8 @@ use parking_lot::Mutex;
 
 use self::connection::Connection;
 pub(crate) use self::groups::{CommittedOffset, Group};
-pub(crate) use self::log::{OffsetSpec, TopicPartition, FetchResult};
-pub(crate) use self::topics::{TopicConfig, Topic};
+pub(crate) use self::log::{FetchResult, OffsetSpec, TopicPartition};
+pub(crate) use self::topics::{Topic, TopicConfig};
 use crate::ImportError;
 use crate::settings::{Address, KafkaSettings};
 
@@ -131,9 +131,12 @@ fn check_error_code(code: i16, subject: impl Fn() -> String) -> Result<(), Impor
                 subject()
             )))
         }
-        Some(error) if error.is_retriable() || error == ResponseError::UnknownServerError => Err(
-            ImportError::Unreachable(format!("Kafka is temporarily unable to return {} ({error})", subject())),
-        ),
+        Some(error) if error.is_retriable() || error == ResponseError::UnknownServerError => {
+            Err(ImportError::Unreachable(format!(
+                "Kafka is temporarily unable to return {} ({error})",
+                subject()
+            )))
+        }
         Some(error) => {
             Err(ImportError::Rejected(format!("Kafka rejected the request for {}: {error}", subject())))
         }

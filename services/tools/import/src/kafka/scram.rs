@@ -33,8 +33,7 @@ impl<'a> Scram<'a> {
     pub fn client_final(&self, server: &str) -> Option<(String, hmac::Tag)> {
         let nonce = attribute(server, "r=").filter(|nonce| nonce.starts_with(self.nonce))?;
         let salt = STANDARD.decode(attribute(server, "s=")?).ok()?;
-        let iterations =
-            attribute(server, "i=")?.parse().ok().filter(|count| ITERATIONS.contains(count))?;
+        let iterations = attribute(server, "i=")?.parse().ok().filter(|count| ITERATIONS.contains(count))?;
         let (derive, mac) = match self.credentials.mechanism {
             SaslMechanism::ScramSha512 => (pbkdf2::PBKDF2_HMAC_SHA512, hmac::HMAC_SHA512),
             _ => (pbkdf2::PBKDF2_HMAC_SHA256, hmac::HMAC_SHA256),
@@ -65,7 +64,9 @@ impl<'a> Scram<'a> {
 /// Returns whether the server-final message proves that the server knows the password.
 pub(super) fn verify_server_signature(server: &str, expected: &hmac::Tag) -> bool {
     let signature = attribute(server, "v=").and_then(|signature| STANDARD.decode(signature).ok());
-    signature.is_some_and(|signature| constant_time::verify_slices_are_equal(&signature, expected.as_ref()).is_ok())
+    signature.is_some_and(|signature| {
+        constant_time::verify_slices_are_equal(&signature, expected.as_ref()).is_ok()
+    })
 }
 
 fn attribute<'a>(message: &'a str, name: &str) -> Option<&'a str> {
@@ -78,8 +79,11 @@ mod tests {
 
     #[test]
     fn matches_rfc_7677_example() {
-        let credentials =
-            SaslCredentials { mechanism: SaslMechanism::ScramSha256, user: "user".into(), password: "pencil".into() };
+        let credentials = SaslCredentials {
+            mechanism: SaslMechanism::ScramSha256,
+            user: "user".into(),
+            password: "pencil".into(),
+        };
         let scram = Scram::new(&credentials, "rOprNGfwEbeRWgbNEkqO");
         assert_eq!(scram.client_first(), "n,,n=user,r=rOprNGfwEbeRWgbNEkqO");
         let nonce = "rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0";
@@ -87,7 +91,9 @@ mod tests {
         let (client_final, expected) = scram.client_final(&server).unwrap();
         assert_eq!(client_final, format!("c=biws,r={nonce},p=dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ="));
         assert!(verify_server_signature("v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=", &expected));
-        assert!(!verify_server_signature("v=", &expected) && !verify_server_signature("e=other-error", &expected));
+        assert!(
+            !verify_server_signature("v=", &expected) && !verify_server_signature("e=other-error", &expected)
+        );
         for bad in [server.replace("rOpr", "xxxx"), server.replace("4096", "1"), String::new()] {
             assert!(scram.client_final(&bad).is_none(), "{bad}");
         }

@@ -44,8 +44,11 @@ impl KafkaClient {
         let topics = response.topics.into_iter().filter_map(|mut topic| {
             let name = topic.name?.to_string();
             topic.partitions.sort_by_key(|partition| partition.partition_index);
-            let leaders =
-                topic.partitions.iter().map(|metadata| Some(metadata.leader_id).filter(|id| id.0 >= 0)).collect();
+            let leaders = topic
+                .partitions
+                .iter()
+                .map(|metadata| Some(metadata.leader_id).filter(|id| id.0 >= 0))
+                .collect();
             let source = SourceTopic { cluster: cluster.clone(), topic: name.clone(), id: topic.topic_id };
             Some((name, Topic { source, is_internal: topic.is_internal, leaders }))
         });
@@ -62,7 +65,8 @@ impl KafkaClient {
         for result in self.call_any(1..=4, request).await?.results {
             check_error_code(result.error_code, || format!("the configuration of topic {topic}"))?;
             let entries = result.configs.into_iter();
-            configs.extend(entries.filter_map(|entry| Some((entry.name.to_string(), entry.value?.to_string()))));
+            configs
+                .extend(entries.filter_map(|entry| Some((entry.name.to_string(), entry.value?.to_string()))));
         }
         Ok(configs)
     }

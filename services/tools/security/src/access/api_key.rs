@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use meridian_access::{ApiKey, KeyId};
 use meridian_sdk::v1::Grant;
 use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::{human, timestamp, suggest, output, private_file};
+use meridian_terminal::{human, output, private_file, suggest, timestamp};
 
 use super::{ConnectionArgs, DeleteArgs, List, report_deletion};
 
@@ -74,7 +74,8 @@ pub async fn run(command: Command) -> Outcome {
 
 async fn create(args: Create) -> Outcome {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let expires_at_ms = args.expires_in.map_or(0, |time| u64::try_from((now + time).as_millis()).unwrap_or(u64::MAX));
+    let expires_at_ms =
+        args.expires_in.map_or(0, |time| u64::try_from((now + time).as_millis()).unwrap_or(u64::MAX));
     let admin = args.asked.admin()?;
     if let Some(path) = args.file.as_ref().filter(|path| path.exists()) {
         return Err(Failure::input(format!(

@@ -7,7 +7,7 @@ use meridian_access::Permission;
 use meridian_node::config::NodeConfig;
 use meridian_node::{data_dir, owner_key};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::{human, timestamp, output};
+use meridian_terminal::{human, output, timestamp};
 use serde::Serialize;
 
 use super::ConnectionArgs;
@@ -100,9 +100,9 @@ async fn who_am_i(args: WhoAmI) -> Outcome {
     };
     output::line(&principal)?;
     if let Some(key) = row.api_key {
-        let expiry = row
-            .expires_at_ms
-            .map_or("does not expire".to_owned(), |expiry| format!("expires {}", timestamp::format_utc(expiry)));
+        let expiry = row.expires_at_ms.map_or("does not expire".to_owned(), |expiry| {
+            format!("expires {}", timestamp::format_utc(expiry))
+        });
         output::line(format_args!("API key {key}, {expiry}"))?;
     }
     if let Some(expiry) = row.certificate_expires_at_ms {

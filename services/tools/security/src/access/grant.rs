@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use meridian_access::Role;
 use meridian_sdk::v1;
 use meridian_terminal::exit::{Exit, Failure, Outcome};
-use meridian_terminal::{human, suggest, output};
+use meridian_terminal::{human, output, suggest};
 use serde::Serialize;
 
 use super::{ConnectionArgs, DeleteArgs, List};

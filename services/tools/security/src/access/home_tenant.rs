@@ -56,7 +56,8 @@ pub async fn run(command: Command) -> Outcome {
             eprintln!("{principal} has no home tenant");
         }
         Command::List(List { json, asked: connection }) => {
-            for HomeTenant { principal, tenant, automatic } in connection.admin()?.list_home_tenants().await? {
+            for HomeTenant { principal, tenant, automatic } in connection.admin()?.list_home_tenants().await?
+            {
                 if json {
                     output::json(
                         &serde_json::json!({ "principal": principal, "tenant": tenant, "automatic": automatic }),

@@ -83,7 +83,12 @@ fn service_principal(name: &str) -> String {
 
 /// Reports the result of a deletion. A missing object may be a typo, so it is an error unless `ignore_not_found` is
 /// set.
-fn report_deletion(was_deleted: bool, ignore_not_found: bool, verb: &str, object: impl std::fmt::Display) -> Outcome {
+fn report_deletion(
+    was_deleted: bool,
+    ignore_not_found: bool,
+    verb: &str,
+    object: impl std::fmt::Display,
+) -> Outcome {
     match was_deleted {
         true => eprintln!("{verb} {object}"),
         false if ignore_not_found => eprintln!("{object} does not exist"),
@@ -125,7 +130,9 @@ mod tests {
     fn deleting_missing_object_fails() {
         assert!(matches!(report_deletion(true, false, "deleted", "tenant shop"), Ok(Exit::Ok)));
         assert!(matches!(report_deletion(false, true, "deleted", "tenant shpo"), Ok(Exit::Ok)));
-        let Err(failure) = report_deletion(false, false, "deleted", "tenant shpo") else { panic!("deleting a missing object should fail") };
+        let Err(failure) = report_deletion(false, false, "deleted", "tenant shpo") else {
+            panic!("deleting a missing object should fail")
+        };
         assert_eq!(failure.exit, Exit::Rejected);
         assert!(failure.message.contains("tenant shpo does not exist"), "{}", failure.message);
     }

@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use meridian_terminal::exit::{Exit, Outcome};
 use meridian_terminal::output;
 
-use super::{ConnectionArgs, DeleteArgs, List, report_deletion, home_tenant};
+use super::{ConnectionArgs, DeleteArgs, List, home_tenant, report_deletion};
 
 /// Tenant commands.
 #[derive(Debug, Subcommand)]

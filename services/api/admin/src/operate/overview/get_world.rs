@@ -6,7 +6,7 @@ use meridian_wire::{ApiError, v1};
 
 use crate::admin::Admin;
 use crate::operate::overview::remote_regions::query_region;
-use meridian_overview::{RegionReport, HISTORY_RETENTION_MS, view};
+use meridian_overview::{HISTORY_RETENTION_MS, RegionReport, build_overview};
 
 /// Returns the status of all regions and the links between them.
 ///

@@ -6,7 +6,7 @@ use meridian_wire::{ApiError, v1};
 
 use super::legacy_nodes::legacy_lag;
 use crate::admin::Admin;
-use meridian_overview::{RegionStatusParts, sum_ingest_rates, merge_links};
+use meridian_overview::{RegionStatusParts, merge_links, sum_ingest_rates};
 use meridian_reads::node_report::node_report;
 
 /// Returns the region's current report, with its history since `since_ms`.

@@ -2,10 +2,10 @@
 //!
 //! This module only gathers the regions' status reports. The top-level `world` module evaluates them.
 
-mod remote_regions;
 pub(crate) mod get_node;
 pub(crate) mod get_world;
 mod legacy_nodes;
 pub(crate) mod local_region;
+mod remote_regions;
 pub mod samples;
 pub mod server;

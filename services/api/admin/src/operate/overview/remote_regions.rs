@@ -57,7 +57,11 @@ pub(super) async fn query_region(
 }
 
 /// Queries the nodes in order until one responds. If a node is slow, the next is queried in parallel.
-async fn query_any_node(admin: &Admin, nodes: Vec<Arc<NodeRow>>, since_ms: u64) -> Result<v1::RegionWord, String> {
+async fn query_any_node(
+    admin: &Admin,
+    nodes: Vec<Arc<NodeRow>>,
+    since_ms: u64,
+) -> Result<v1::RegionWord, String> {
     let (mut pending, mut remaining) = (FuturesUnordered::new(), nodes.iter());
     let (mut is_legacy, mut last_error) = (false, String::new());
     loop {
@@ -79,10 +83,15 @@ async fn query_any_node(admin: &Admin, nodes: Vec<Arc<NodeRow>>, since_ms: u64) 
 }
 
 /// Requests a region's report from one of its nodes.
-pub(super) async fn query_node(admin: &Admin, node: NodeId, since_ms: u64) -> Result<v1::RegionWord, QueryError> {
+pub(super) async fn query_node(
+    admin: &Admin,
+    node: NodeId,
+    since_ms: u64,
+) -> Result<v1::RegionWord, QueryError> {
     let failed = |reason: String| QueryError::Failed(format!("node {node}: {reason}"));
     let channel = admin.channels().channel(node).map_err(|error| failed(error.reason))?;
-    let request = v1::TellRegionRequest { from: Some(admin.local_node().to_hello()), to_node: node.0, since_ms };
+    let request =
+        v1::TellRegionRequest { from: Some(admin.local_node().to_hello()), to_node: node.0, since_ms };
     match WorldServiceClient::new(channel).tell_region(request).await {
         Ok(response) => Ok(response.into_inner()),
         Err(status) if status.code() == Code::Unimplemented => Err(QueryError::Unsupported),

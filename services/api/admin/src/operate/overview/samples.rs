@@ -6,8 +6,8 @@ use std::time::Duration;
 use meridian_types::NodeId;
 
 use crate::admin::Admin;
-use crate::operate::overview::remote_regions::query_node;
 use crate::operate::overview::local_region::current_region_report;
+use crate::operate::overview::remote_regions::query_node;
 use meridian_overview::SAMPLE_INTERVAL_MS;
 use meridian_reads::local_replicas::run_blocking;
 

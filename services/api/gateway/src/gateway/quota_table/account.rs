@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_quota::{UsageMark, RateExceeded};
+use meridian_quota::{RateExceeded, UsageMark};
 use meridian_wire::{ApiError, v1};
 use tokio::time::Instant;
 
@@ -36,17 +36,28 @@ pub struct Account {
 
 impl Account {
     /// Builds the account for `quota`. Limits that are unchanged from `previous` keep their state.
-    pub fn new(subject: &str, quota: &v1::Quota, previous: Option<&Self>, node_budgets: &Budgets, now: Duration) -> Self {
+    pub fn new(
+        subject: &str,
+        quota: &v1::Quota,
+        previous: Option<&Self>,
+        node_budgets: &Budgets,
+        now: Duration,
+    ) -> Self {
         let allowance = |kind: LimitKind| {
-            let (limit, previous) = (kind.value_in(quota)?, previous.and_then(|previous| previous.allowance(kind)));
+            let (limit, previous) =
+                (kind.value_in(quota)?, previous.and_then(|previous| previous.allowance(kind)));
             Some(match previous {
                 Some(previous) if previous.limit == limit => previous.clone(),
                 _ => Arc::new(Allowance::new(subject, kind, limit, previous.map(Arc::as_ref), now)),
             })
         };
         let sub_budget = |budget: &ByteBudget| budget.sub_budget(budget.capacity() / READER_BUDGET_DIVISOR);
-        let new_budgets = || ReaderBudgets { delivery: sub_budget(&node_budgets.delivery), unpacked: sub_budget(&node_budgets.unpacked) };
-        let reader_budgets = || previous.and_then(|previous| previous.reader_budgets.clone()).unwrap_or_else(new_budgets);
+        let new_budgets = || ReaderBudgets {
+            delivery: sub_budget(&node_budgets.delivery),
+            unpacked: sub_budget(&node_budgets.unpacked),
+        };
+        let reader_budgets =
+            || previous.and_then(|previous| previous.reader_budgets.clone()).unwrap_or_else(new_budgets);
         let reader_budgets = quota.egress_bytes_per_second.map(|_| reader_budgets());
         Self {
             subject: subject.to_owned(),
@@ -95,12 +106,16 @@ impl CallerQuotas {
     /// Charges `amount` to the rate limits of this kind, even if they are already in debt.
     pub fn consume(&self, kind: LimitKind, amount: u64) {
         if amount > 0 {
-            self.allowances(&[kind]).for_each(|allowance| allowance.consume(amount, self.started_at.elapsed()));
+            self.allowances(&[kind])
+                .for_each(|allowance| allowance.consume(amount, self.started_at.elapsed()));
         }
     }
 
     /// Returns the rate limit that requires the longest wait, if any is exceeded.
-    fn most_exceeded<'a>(&'a self, rates: &'a [LimitKind]) -> Option<(&'a Arc<Allowance>, UsageMark, RateExceeded)> {
+    fn most_exceeded<'a>(
+        &'a self,
+        rates: &'a [LimitKind],
+    ) -> Option<(&'a Arc<Allowance>, UsageMark, RateExceeded)> {
         let overage = |allowance: &'a Arc<Allowance>| {
             let mark = allowance.mark();
             Some((allowance, mark, allowance.overage(mark, self.started_at.elapsed())?))
@@ -119,7 +134,9 @@ impl CallerQuotas {
     /// QUOTA_EXCEEDED.
     pub fn check(&self, rates: &[LimitKind], grace: Duration) -> Result<(), ApiError> {
         match self.most_exceeded(rates) {
-            Some((allowance, _, overage)) if overage.wait > grace => Err(allowance.rate_exceeded_error(overage)),
+            Some((allowance, _, overage)) if overage.wait > grace => {
+                Err(allowance.rate_exceeded_error(overage))
+            }
             _ => Ok(()),
         }
     }
@@ -128,7 +145,12 @@ impl CallerQuotas {
     pub fn throttle(&self, rates: &[LimitKind]) -> Option<Throttle> {
         let (allowance, mark, _) = self.most_exceeded(rates)?;
         allowance.record_limited();
-        Some(Throttle { allowance: allowance.clone(), mark, started_at: self.started_at, last_polled_at: Instant::now() })
+        Some(Throttle {
+            allowance: allowance.clone(),
+            mark,
+            started_at: self.started_at,
+            last_polled_at: Instant::now(),
+        })
     }
 
     /// Checks that the stored-bytes and mirrored-bytes limits allow publishing.
@@ -136,7 +158,8 @@ impl CallerQuotas {
     /// # Errors
     /// QUOTA_USED_UP.
     pub fn check_ledger_limits(&self) -> Result<(), ApiError> {
-        self.allowances(&[LimitKind::Stored, LimitKind::Mirrored]).try_for_each(|allowance| allowance.check_ledger_usage())
+        self.allowances(&[LimitKind::Stored, LimitKind::Mirrored])
+            .try_for_each(|allowance| allowance.check_ledger_usage())
     }
 
     /// Counts the connection against the connection limits, unless it is already counted.
@@ -181,7 +204,9 @@ impl Throttle {
             return ThrottleStatus::LimitChanged;
         }
         let overage = self.allowance.overage(self.mark, now - self.started_at);
-        overage.map_or(ThrottleStatus::Ready, |overage| ThrottleStatus::WaitUntil(now + overage.wait.min(RECHECK_INTERVAL)))
+        overage.map_or(ThrottleStatus::Ready, |overage| {
+            ThrottleStatus::WaitUntil(now + overage.wait.min(RECHECK_INTERVAL))
+        })
     }
 }
 
@@ -233,19 +258,25 @@ mod tests {
         let mut throttle = quotas(&second).throttle(PUBLISH_LIMITS).unwrap();
         let third = account("tenant:shop", ingress(1001), Some(&second));
         second.allowances().for_each(|allowance| allowance.retire());
-        assert_eq!((throttle.poll(), quotas(&third).wait_time(PUBLISH_LIMITS)), (ThrottleStatus::LimitChanged, Duration::ZERO));
+        assert_eq!(
+            (throttle.poll(), quotas(&third).wait_time(PUBLISH_LIMITS)),
+            (ThrottleStatus::LimitChanged, Duration::ZERO)
+        );
     }
 
     #[tokio::test]
     async fn counts_connections_on_other_nodes() {
         let shop = account("tenant:shop", v1::Quota { connections: Some(3), ..v1::Quota::default() }, None);
-        let (allowance, peer_demand) = (&shop.allowances[0], v1::QuotaDemand { used: 2, ..Default::default() });
+        let (allowance, peer_demand) =
+            (&shop.allowances[0], v1::QuotaDemand { used: 2, ..Default::default() });
         let peers = PeerDemands { demands: &[&peer_demand], local_index: 1, node_count: 2 };
         let refresh = || allowance.refresh(&peers, Duration::ZERO, Duration::ZERO).demand;
         assert_eq!(refresh(), None);
         let quotas = CallerQuotas::new([Some(shop.clone()), None], Instant::now());
         let (first, second) = (Connection::default(), Connection::default());
-        assert!(quotas.admit_connection(Some(&first)).is_ok() && quotas.admit_connection(Some(&second)).is_err());
+        assert!(
+            quotas.admit_connection(Some(&first)).is_ok() && quotas.admit_connection(Some(&second)).is_err()
+        );
         assert_eq!(refresh().map(|demand| (demand.used, demand.reached)), Some((1, true)));
         assert_eq!(allowance.status().used, Some(3));
         drop(first);

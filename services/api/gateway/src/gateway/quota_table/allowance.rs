@@ -7,7 +7,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use meridian_quota::{UsageMark, RateExceeded, RefillClock, ConnectionLimiter, RateCounter, RateShare, node_connection_limit};
+use meridian_quota::{
+    ConnectionLimiter, RateCounter, RateExceeded, RateShare, RefillClock, UsageMark, node_connection_limit,
+};
 use meridian_wire::{ApiError, Reason, v1};
 use parking_lot::Mutex;
 
@@ -90,7 +92,8 @@ impl Allowance {
             usage.connection_slots.set_limit(limit);
         }
         let pace = ArcSwap::from_pointee(RefillClock::new(RateShare::compute(limit, 0.0, &[], 1), now));
-        let (subject, rate, is_retired) = (subject.to_owned(), RateCounter::default(), AtomicBool::new(false));
+        let (subject, rate, is_retired) =
+            (subject.to_owned(), RateCounter::default(), AtomicBool::new(false));
         Self { subject, kind, limit, rate, pace, usage, is_retired }
     }
 
@@ -144,7 +147,9 @@ impl Allowance {
     /// # Errors
     /// QUOTA_USED_UP.
     pub fn check_ledger_usage(&self) -> Result<(), ApiError> {
-        let Some(excess) = self.usage.ledger_usage.load(Relaxed).checked_sub(self.limit) else { return Ok(()) };
+        let Some(excess) = self.usage.ledger_usage.load(Relaxed).checked_sub(self.limit) else {
+            return Ok(());
+        };
         let advice = match self.kind {
             LimitKind::Mirrored => "wait for the next month",
             _ => "trim or delete streams",
@@ -169,7 +174,9 @@ impl Allowance {
         let (subject, name, limit) = (&self.subject, self.kind.name(), self.limit);
         let raise_hint = "raise the quota with `meridian quota set`";
         let message = match [excess, limit].map(|amount| self.kind.format_amount(amount)) {
-            _ if limit == 0 => format!("{subject} has a quota of 0 ({name}), which blocks all use: {raise_hint}"),
+            _ if limit == 0 => {
+                format!("{subject} has a quota of 0 ({name}), which blocks all use: {raise_hint}")
+            }
             [excess, limit] => {
                 format!("{subject} is {excess} over its quota of {limit} ({name}): {advice}, or {raise_hint}")
             }
@@ -185,7 +192,8 @@ impl Allowance {
 
     /// Recomputes this node's share of the limit. `elapsed` is the time since the last refresh.
     pub fn refresh(&self, peers: &PeerDemands<'_>, now: Duration, elapsed: Duration) -> RefreshResult {
-        let LimitUsage { consumed, limited_count, waited_micros, connection_slots, observed, .. } = &*self.usage;
+        let LimitUsage { consumed, limited_count, waited_micros, connection_slots, observed, .. } =
+            &*self.usage;
         let (limited_count, waited) = (limited_count.swap(0, Relaxed), waited_micros.swap(0, Relaxed));
         let mut observed = observed.lock();
         if limited_count > 0 || waited > 0 {
@@ -200,8 +208,12 @@ impl Allowance {
                 (0.0, Some(open[peers.local_index]))
             }
             LimitKind::Ingress | LimitKind::Egress | LimitKind::Requests => {
-                let (old_weight, total_weight) = (SMOOTHING_TIME_CONSTANT.as_secs_f64(), (SMOOTHING_TIME_CONSTANT + elapsed).as_secs_f64());
-                observed.smoothed_rate = (observed.smoothed_rate * old_weight + consumed.swap(0, Relaxed) as f64) / total_weight;
+                let (old_weight, total_weight) = (
+                    SMOOTHING_TIME_CONSTANT.as_secs_f64(),
+                    (SMOOTHING_TIME_CONSTANT + elapsed).as_secs_f64(),
+                );
+                observed.smoothed_rate =
+                    (observed.smoothed_rate * old_weight + consumed.swap(0, Relaxed) as f64) / total_weight;
                 (self.update_rate_share(peers, now), Some(observed.smoothed_rate.round() as u64))
             }
         };

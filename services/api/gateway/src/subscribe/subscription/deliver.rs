@@ -15,10 +15,10 @@ use super::key_scan::KeyIndex;
 use super::{CloseReason, Subscription, saturating_i64};
 use crate::gateway::quota_table::limit::LimitKind;
 use crate::quotas::accounting::meter_read;
+use crate::subscribe::delivery_format::{self, BatchSplitter, RESPONSE_OVERHEAD_BYTES};
 use crate::subscribe::delivery_tracker::{DeliveryTracker, count_delivered};
-use crate::subscribe::delivery_format::{self, RESPONSE_OVERHEAD_BYTES, BatchSplitter};
-use crate::subscribe::response_packer::ResponseChunk;
 use crate::subscribe::read_plan::{DueRead, Gap, NewBatches};
+use crate::subscribe::response_packer::ResponseChunk;
 use crate::subscribe::time_filter::Selection;
 use meridian_reads::gap_search::ReadMode;
 use meridian_reads::lane_read::{LaneBatch, LaneRead, committed_view, damaged};
@@ -114,8 +114,11 @@ impl Subscription {
         }
         let is_small = permit.bytes() <= SMALL_READ_BYTES;
         let first_new = batches.iter().find(|batch| batch.next() > due.from);
-        let reason =
-            if first_new.is_some_and(|batch| batch.fate == TransactionStatus::Unknown) { UNKNOWN_OUTCOME_REASON } else { NOT_RETAINED_REASON };
+        let reason = if first_new.is_some_and(|batch| batch.fate == TransactionStatus::Unknown) {
+            UNKNOWN_OUTCOME_REASON
+        } else {
+            NOT_RETAINED_REASON
+        };
         let NewBatches { batches, gap } = self.plan.apply_read(due.lane, batches, end);
         if self.gaps.contains_key(&due.lane) {
             // The lane may have grown since the gap was found.
@@ -224,7 +227,11 @@ impl Subscription {
         meter_read(&self.gateway, (self.row.tenant, lane.stream), bytes, 0);
     }
 
-    async fn pack(&mut self, out: &ResponseStream<ResponseChunk>, part: delivery_format::ResponsePart) -> Result<(), CloseReason> {
+    async fn pack(
+        &mut self,
+        out: &ResponseStream<ResponseChunk>,
+        part: delivery_format::ResponsePart,
+    ) -> Result<(), CloseReason> {
         self.credit = self.credit.saturating_sub(saturating_i64(part.credit));
         let bytes = usize::try_from(part.credit).unwrap_or(usize::MAX);
         match self.packer.add(part.response, bytes) {
@@ -257,7 +264,8 @@ impl Subscription {
         if sends_whole && self.keys.is_none() {
             return Ok(None);
         }
-        let (format, max_bytes, bytes) = (self.format, self.format.split_memory_bound(batch), batch.batch.len());
+        let (format, max_bytes, bytes) =
+            (self.format, self.format.split_memory_bound(batch), batch.batch.len());
         let budget = self.split_budget();
         let mut permit = tokio::select! {
             () = out.sender.closed() => return Err(CloseReason::Disconnected),
@@ -288,7 +296,11 @@ impl Subscription {
 
     /// Reads the next batches of a lane, with their permit. Returns `None` if the lane must be read later or from
     /// another source.
-    async fn read(&mut self, due: DueRead, out: &ResponseStream<ResponseChunk>) -> Result<Option<LaneRead>, CloseReason> {
+    async fn read(
+        &mut self,
+        due: DueRead,
+        out: &ResponseStream<ResponseChunk>,
+    ) -> Result<Option<LaneRead>, CloseReason> {
         let (gateway, holdings) = (self.gateway.clone(), self.holdings.clone());
         let (budget, limit) = self.read_budget();
         let DueRead { lane, shard, from, source } = due;
@@ -392,24 +404,38 @@ impl Subscription {
     }
 
     /// Flushes the packed responses, then sends `response`.
-    pub(super) async fn send(&mut self, out: &ResponseStream<ResponseChunk>, response: Out) -> Result<(), CloseReason> {
+    pub(super) async fn send(
+        &mut self,
+        out: &ResponseStream<ResponseChunk>,
+        response: Out,
+    ) -> Result<(), CloseReason> {
         self.flush(out).await?;
         self.enqueue(out, (encode_response(response), BytePermit::default())).await
     }
 
     /// Queues a chunk of responses. A reader that consumes nothing for `slow_reader` is disconnected.
-    async fn enqueue(&mut self, out: &ResponseStream<ResponseChunk>, chunk: ResponseChunk) -> Result<(), CloseReason> {
+    async fn enqueue(
+        &mut self,
+        out: &ResponseStream<ResponseChunk>,
+        chunk: ResponseChunk,
+    ) -> Result<(), CloseReason> {
         self.last_sent_at = Instant::now();
         self.reserve_slot(out).await?.send(chunk);
         Ok(())
     }
 
     /// Waits until the reader's connection has taken what is queued.
-    pub(super) async fn wait_for_drain(&self, out: &ResponseStream<ResponseChunk>) -> Result<(), CloseReason> {
+    pub(super) async fn wait_for_drain(
+        &self,
+        out: &ResponseStream<ResponseChunk>,
+    ) -> Result<(), CloseReason> {
         self.reserve_slot(out).await.map(drop)
     }
 
-    async fn reserve_slot<'a>(&self, out: &'a ResponseStream<ResponseChunk>) -> Result<Permit<'a, ResponseChunk>, CloseReason> {
+    async fn reserve_slot<'a>(
+        &self,
+        out: &'a ResponseStream<ResponseChunk>,
+    ) -> Result<Permit<'a, ResponseChunk>, CloseReason> {
         match tokio::time::timeout(self.gateway.config().slow_reader_timeout, out.sender.reserve()).await {
             Ok(Ok(permit)) => Ok(permit),
             Ok(Err(_)) => Err(CloseReason::Disconnected),

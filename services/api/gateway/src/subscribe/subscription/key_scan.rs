@@ -14,12 +14,12 @@ use tokio::time::Instant;
 
 use super::{CloseReason, Subscription};
 use crate::gateway::Gateway;
-use crate::subscribe::pending_repairs::PendingRepairs;
 use crate::subscribe::newest_by_key::NewestByKey;
+use crate::subscribe::pending_repairs::PendingRepairs;
 use crate::subscribe::response_packer::ResponseChunk;
-use meridian_reads::routed_read::read_in_region;
 use meridian_reads::extents::Extent;
 use meridian_reads::lane_read::{LaneBatch, LaneRead, committed_view, read_with_permit};
+use meridian_reads::routed_read::read_in_region;
 use meridian_transport::byte_budget::BytePermit;
 use meridian_transport::response_stream::ResponseStream;
 
@@ -115,14 +115,19 @@ impl KeyScanner {
         for extent in self.extents_covering(&cursor).await? {
             let Extent { lane, start, end, .. } = extent;
             let indexed_from = cursor.next(lane.origin, lane.partition).max(start);
-            self.index_range(lane, indexed_from, self.gateway.reads().blocked_at(&extent).unwrap_or(end)).await?;
+            self.index_range(lane, indexed_from, self.gateway.reads().blocked_at(&extent).unwrap_or(end))
+                .await?;
             unindexed.push(UnindexedRange { lane, start, indexed_from });
         }
         Ok(unindexed)
     }
 
     /// Indexes the already read events that were stored at or after `since`.
-    async fn scan_since(self, since: Hlc, mut unindexed: Vec<UnindexedRange>) -> Result<Vec<UnindexedRange>, ApiError> {
+    async fn scan_since(
+        self,
+        since: Hlc,
+        mut unindexed: Vec<UnindexedRange>,
+    ) -> Result<Vec<UnindexedRange>, ApiError> {
         for UnindexedRange { lane, start, indexed_from } in &mut unindexed {
             let first = self.first_offset_since(since, *lane, *start, *indexed_from).await?;
             self.index_range(*lane, first, *indexed_from).await?;
@@ -148,9 +153,11 @@ impl KeyScanner {
                 }
                 extents => extents?,
             };
-            let ends: BTreeMap<Lane, Offset> = extents.iter().map(|extent| (extent.lane, extent.end)).collect();
+            let ends: BTreeMap<Lane, Offset> =
+                extents.iter().map(|extent| (extent.lane, extent.end)).collect();
             let is_stored = |(lane, next): &(Lane, Offset)| ends.get(lane).is_some_and(|end| end >= next);
-            let missing = cursor.lanes().filter(|(_, next)| *next > Offset::ZERO).find(|read| !is_stored(read));
+            let missing =
+                cursor.lanes().filter(|(_, next)| *next > Offset::ZERO).find(|read| !is_stored(read));
             let Some((lane, next)) = missing else { return Ok(extents) };
             if started.elapsed() >= CATCH_UP_TIMEOUT {
                 let message = format!(
@@ -215,7 +222,9 @@ impl KeyScanner {
                 // The read went to a slightly lagging replica, or a transaction is still open there.
                 Ok(_) => tokio::time::sleep(RETRY_INTERVAL).await,
                 Err(error) if error.reason == Reason::ShardUnreachable => {}
-                Err(error) if error.reason == Reason::Damaged && repairs.record_damage(lane, Instant::now()) => {
+                Err(error)
+                    if error.reason == Reason::Damaged && repairs.record_damage(lane, Instant::now()) =>
+                {
                     tokio::time::sleep_until(repairs.next_retry_at().unwrap_or_else(Instant::now)).await;
                 }
                 Err(error) => return Err(error),

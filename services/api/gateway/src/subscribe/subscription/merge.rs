@@ -41,7 +41,12 @@ pub(super) struct MergeState {
 impl MergeState {
     pub fn new(order: DeliveryOrder) -> Self {
         let bounds = UnreadBounds { order, mirrors: BTreeMap::new() };
-        Self { lanes: LaneMerge::default(), buffers: BTreeMap::new(), horizon_checked_at: BTreeMap::new(), bounds }
+        Self {
+            lanes: LaneMerge::default(),
+            buffers: BTreeMap::new(),
+            horizon_checked_at: BTreeMap::new(),
+            bounds,
+        }
     }
 }
 
@@ -223,7 +228,8 @@ impl Subscription {
         let last = Lane { partition: Partition(merge.lanes.partitions().saturating_sub(1)), ..lane };
         let is_outdated =
             |at: &Instant| !merge.lanes.has_horizon(lane.origin) && at.elapsed() >= HORIZON_LOOKUP_INTERVAL;
-        if !merge.lanes.is_added(last) || !merge.horizon_checked_at.get(&lane.origin).is_none_or(is_outdated) {
+        if !merge.lanes.is_added(last) || !merge.horizon_checked_at.get(&lane.origin).is_none_or(is_outdated)
+        {
             return;
         }
         merge.horizon_checked_at.insert(lane.origin, Instant::now());
@@ -256,9 +262,9 @@ impl UnreadBounds {
                 return Some(Hlc::ZERO);
             }
             let mut lanes = stalled.iter().filter_map(|row| Lane::try_from(row.lane.as_ref()?).ok());
-            let open = plan
-                .blocked_since(lane)
-                .filter(|_| self.order == DeliveryOrder::ByKey && !lanes.any(|other| other.origin == lane.origin));
+            let open = plan.blocked_since(lane).filter(|_| {
+                self.order == DeliveryOrder::ByKey && !lanes.any(|other| other.origin == lane.origin)
+            });
             let unmirrored = self.mirrors.get(&lane.origin).and_then(|mirror| {
                 // HLCs rise within a shard, so its other lanes' frames bound this lane too.
                 let in_shard = appends.next_hlc(plan.shard(lane)?);

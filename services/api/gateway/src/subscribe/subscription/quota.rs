@@ -35,7 +35,8 @@ impl Subscription {
     /// Returns the memory budget for reads and the maximum bytes of one read.
     pub(super) fn read_budget(&self) -> (Arc<ByteBudget>, usize) {
         let payer = self.payer();
-        let budget = payer.reader_budgets().map_or(&self.gateway.budgets().delivery, |budgets| &budgets.delivery);
+        let budget =
+            payer.reader_budgets().map_or(&self.gateway.budgets().delivery, |budgets| &budgets.delivery);
         let allowed = payer.limit(LimitKind::Egress).map_or(u64::MAX, |limit| limit / READS_PER_SECOND);
         let max_bytes = self.credit.max(0).unsigned_abs().min(budget.capacity()).min(allowed);
         let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
@@ -44,6 +45,9 @@ impl Subscription {
 
     /// Returns the memory budget for decompressing and splitting batches.
     pub(super) fn split_budget(&self) -> Arc<ByteBudget> {
-        self.payer().reader_budgets().map_or(&self.gateway.budgets().unpacked, |budgets| &budgets.unpacked).clone()
+        self.payer()
+            .reader_budgets()
+            .map_or(&self.gateway.budgets().unpacked, |budgets| &budgets.unpacked)
+            .clone()
     }
 }

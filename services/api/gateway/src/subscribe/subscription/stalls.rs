@@ -57,7 +57,8 @@ pub fn describe_transaction(
         let tenant = catalog.tenant(row.tenant)?.name.to_string();
         Some(v1::StreamRef { tenant, stream: row.name.to_string() })
     });
-    let (name, home) = (stream.as_ref().map_or("?", |stream_ref| stream_ref.stream.as_str()), &gateway.local_node().region);
+    let (name, home) =
+        (stream.as_ref().map_or("?", |stream_ref| stream_ref.stream.as_str()), &gateway.local_node().region);
     let tenant = stream.as_ref().map_or("?", |stream_ref| stream_ref.tenant.as_str());
     let effect = match state {
         State::Stalled | State::Unspecified => format!(

@@ -36,7 +36,8 @@ impl Reservation {
     /// Changes the reserved size. Returns `false` and changes nothing if that would exceed the limit.
     pub fn resize(&mut self, bytes: usize) -> bool {
         let resized = |total: usize| {
-            Some(total - self.bytes + bytes).filter(|total| bytes <= self.bytes || *total <= self.budget.limit)
+            Some(total - self.bytes + bytes)
+                .filter(|total| bytes <= self.bytes || *total <= self.budget.limit)
         };
         let fits = self.budget.used.fetch_update(Relaxed, Relaxed, resized).is_ok();
         if fits {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kafka_protocol::ResponseError;
-use meridian_coordination::kafka::{MEMBER_OVERHEAD_BYTES, MAX_MEMBERS};
+use meridian_coordination::kafka::{MAX_MEMBERS, MEMBER_OVERHEAD_BYTES};
 use uuid::Uuid;
 
 use super::budget::{MemoryBudget, Reservation};
@@ -108,7 +108,8 @@ impl Members {
         if !member.reservation.resize(bytes) {
             return Err(ResponseError::GroupMaxSizeReached);
         }
-        member.epoch = member.epoch.saturating_add(i32::from(profile.assignment != member.profile.assignment));
+        member.epoch =
+            member.epoch.saturating_add(i32::from(profile.assignment != member.profile.assignment));
         (member.profile, member.last_heartbeat) = (profile, now);
         Ok(member.epoch)
     }
@@ -139,15 +140,21 @@ mod tests {
     #[test]
     fn epoch_increases_when_assignment_changes() {
         let (mut members, now) = (Members::new(MemoryBudget::new(Arc::default(), 1 << 20)), Instant::now());
-        let mut heartbeat = |known_epoch, partitions| members.handle_heartbeat(&test_group(), ("a", known_epoch), profile_with(partitions), now);
+        let mut heartbeat = |known_epoch, partitions| {
+            members.handle_heartbeat(&test_group(), ("a", known_epoch), profile_with(partitions), now)
+        };
         assert_eq!(heartbeat(1, 2), Err(ResponseError::UnknownMemberId));
-        assert_eq!([heartbeat(0, 2), heartbeat(1, 2), heartbeat(1, 3), heartbeat(1, 3)], [Ok(1), Ok(1), Ok(2), Ok(2)]);
+        assert_eq!(
+            [heartbeat(0, 2), heartbeat(1, 2), heartbeat(1, 3), heartbeat(1, 3)],
+            [Ok(1), Ok(1), Ok(2), Ok(2)]
+        );
         assert_eq!(heartbeat(3, 3), Err(ResponseError::FencedMemberEpoch));
     }
 
     #[test]
     fn expired_member_frees_memory() {
-        let (mut members, now) = (Members::new(MemoryBudget::new(Arc::default(), 2 * MEMBER_OVERHEAD_BYTES)), Instant::now());
+        let (mut members, now) =
+            (Members::new(MemoryBudget::new(Arc::default(), 2 * MEMBER_OVERHEAD_BYTES)), Instant::now());
         let mut join = |id, now| members.handle_heartbeat(&test_group(), (id, 0), profile_with(1), now);
         assert_eq!([join("a", now), join("b", now)], [Ok(1), Err(ResponseError::GroupMaxSizeReached)]);
         assert_eq!(join("b", now + SESSION_TIMEOUT), Ok(1));

@@ -4,10 +4,10 @@
 //!
 //! Leases are released when their session or connection ends, so that none is left that no client can settle.
 
-pub(crate) mod session_state;
-pub(crate) mod members;
 pub(crate) mod budget;
+pub(crate) mod members;
 pub(crate) mod session;
+pub(crate) mod session_state;
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -16,8 +16,8 @@ use kafka_protocol::ResponseError;
 use parking_lot::Mutex;
 
 use crate::backend::Caller;
-use members::Members;
 use budget::MemoryBudget;
+use members::Members;
 use session::{ShareMemberId, ShareSession};
 
 /// The share group members and share sessions on this node.

@@ -11,8 +11,8 @@ use meridian_wire::v1::settlement::Outcome;
 use meridian_wire::{ApiError, Reason, v1};
 use parking_lot::Mutex;
 
-use super::session_state::{SessionState, Lease};
 use super::budget::MemoryBudget;
+use super::session_state::{Lease, SessionState};
 use crate::backend::Caller;
 use crate::coordinator::GroupName;
 
@@ -41,9 +41,19 @@ pub(crate) struct ShareSession<C: Caller> {
 }
 
 impl<C: Caller> ShareSession<C> {
-    pub(super) fn new(caller: C, member: ShareMemberId, budget: &MemoryBudget) -> Result<Self, ResponseError> {
+    pub(super) fn new(
+        caller: C,
+        member: ShareMemberId,
+        budget: &MemoryBudget,
+    ) -> Result<Self, ResponseError> {
         let state = Mutex::new(SessionState::new(budget).ok_or(ResponseError::ShareSessionLimitReached)?);
-        Ok(Self { member, state, round_robin: AtomicUsize::new(0), lease_ms: DEFAULT_LEASE_MS.into(), caller })
+        Ok(Self {
+            member,
+            state,
+            round_robin: AtomicUsize::new(0),
+            lease_ms: DEFAULT_LEASE_MS.into(),
+            caller,
+        })
     }
 
     /// Sets the lease duration that responses report.
@@ -58,8 +68,13 @@ impl<C: Caller> ShareSession<C> {
         let leases = self.state.lock().take_leases();
         let reason = "the Kafka client's session ended".to_owned();
         async move {
-            release_leases(&caller, &group, leases, v1::GiveBack { delay_ms: Some(0), reason, untried: false })
-                .await;
+            release_leases(
+                &caller,
+                &group,
+                leases,
+                v1::GiveBack { delay_ms: Some(0), reason, untried: false },
+            )
+            .await;
         }
     }
 }
@@ -80,7 +95,8 @@ pub(crate) async fn release_leases<C: Caller>(
     leases: Vec<Lease>,
     options: v1::GiveBack,
 ) {
-    let outcomes: Vec<_> = leases.into_iter().map(|lease| (lease, Outcome::GiveBack(options.clone()))).collect();
+    let outcomes: Vec<_> =
+        leases.into_iter().map(|lease| (lease, Outcome::GiveBack(options.clone()))).collect();
     if let Some(error) = settle(caller, group, &outcomes).await.into_iter().find_map(Result::err) {
         tracing::debug!(queue = %group.name, %error, "failed to release the events of a Kafka client");
     }
@@ -111,7 +127,8 @@ pub(crate) async fn settle<C: Caller>(
             };
             match caller.call(request).await {
                 Ok(response) => {
-                    chunk.iter()
+                    chunk
+                        .iter()
                         .zip(response.leases)
                         .for_each(|(index, result)| settled[*index] = Ok(result.error.is_none()));
                 }

@@ -124,7 +124,8 @@ impl SessionState {
     /// Returns how many more events the session may lease. Expired leases are kept while there is capacity, because the
     /// backend accepts a late acknowledgement until the event is redelivered.
     pub fn lease_capacity(&mut self, requested: usize, now: Instant) -> usize {
-        let fits = |state: &mut Self| state.leases.len() + requested <= MAX_LEASES && state.reserve(requested);
+        let fits =
+            |state: &mut Self| state.leases.len() + requested <= MAX_LEASES && state.reserve(requested);
         if !fits(self) {
             self.leases.retain(|_, lease| now < lease.expires_at);
         }
@@ -148,15 +149,20 @@ impl SessionState {
     ///
     /// # Errors
     /// Offsets are not ascending, or an acknowledge type is unknown or missing.
-    pub fn resolve_acks(&self, partition: TopicPartition, batches: &[AckBatch]) -> Result<ResolvedAcks, ResponseError> {
+    pub fn resolve_acks(
+        &self,
+        partition: TopicPartition,
+        batches: &[AckBatch],
+    ) -> Result<ResolvedAcks, ResponseError> {
         let (mut resolved, mut previous_offset) = (ResolvedAcks::default(), -1);
         for batch in batches {
             let is_ascending = previous_offset < batch.first && batch.first <= batch.last;
-            let ack_types = batch.ack_types().filter(|_| is_ascending).ok_or(ResponseError::InvalidRequest)?;
+            let ack_types =
+                batch.ack_types().filter(|_| is_ascending).ok_or(ResponseError::InvalidRequest)?;
             previous_offset = batch.last;
             let offsets_per_type = if ack_types.len() == 1 { batch.count() } else { 1 };
-            let mut unmatched =
-                offsets_per_type * ack_types.iter().filter(|ack_type| **ack_type != AckType::Gap).count() as u64;
+            let mut unmatched = offsets_per_type
+                * ack_types.iter().filter(|ack_type| **ack_type != AckType::Gap).count() as u64;
             for (position, lease) in self.leases.range((partition, batch.first)..=(partition, batch.last)) {
                 let ack_type = ack_types[(position.1.abs_diff(batch.first) / offsets_per_type) as usize];
                 unmatched -= u64::from(ack_type != AckType::Gap);
@@ -206,7 +212,8 @@ mod tests {
 
     fn state_with_leases(budget: usize, offsets: &[i64], expires_at: Instant) -> SessionState {
         let mut state = SessionState::new(&MemoryBudget::new(Arc::default(), budget)).unwrap();
-        let lease = Lease { stream: "orders".into(), token: Bytes::new(), expires_at, duration: LEASE_DURATION };
+        let lease =
+            Lease { stream: "orders".into(), token: Bytes::new(), expires_at, duration: LEASE_DURATION };
         let leases: Vec<_> = offsets.iter().map(|offset| ((PARTITION, *offset), lease.clone())).collect();
         assert!(state.insert_leases(&leases));
         state
@@ -221,8 +228,10 @@ mod tests {
                 last,
                 ack_types: ack_types.into(),
             };
-            let resolved = state.resolve_acks(PARTITION, &batches.iter().map(batch).collect::<Vec<_>>()).ok()?;
-            let ack_types = resolved.leases.iter().map(|(position, _, ack_type)| format!("{} {ack_type:?}", position.1));
+            let resolved =
+                state.resolve_acks(PARTITION, &batches.iter().map(batch).collect::<Vec<_>>()).ok()?;
+            let ack_types =
+                resolved.leases.iter().map(|(position, _, ack_type)| format!("{} {ack_type:?}", position.1));
             Some((ack_types.collect::<Vec<_>>().join(", "), resolved.has_unknown_offsets))
         };
         assert_eq!(resolve(&[(3, 6, &[1, 2, 0, 3])]), Some(("3 Accept, 4 Release, 6 Reject".into(), false)));

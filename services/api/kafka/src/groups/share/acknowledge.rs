@@ -18,9 +18,9 @@ use meridian_wire::v1::settlement::Outcome;
 use super::{ShareError, error_fields};
 use crate::Caller;
 use crate::coordinator::GroupName;
-use crate::coordinator::share::session_state::{AckBatch, AckType};
 use crate::coordinator::share::session::{ShareMemberId, ShareSession, settle};
-use crate::groups::{owned_str, group_by_topic};
+use crate::coordinator::share::session_state::{AckBatch, AckType};
+use crate::groups::{group_by_topic, owned_str};
 use crate::session::Session;
 use crate::topic::find;
 
@@ -42,13 +42,13 @@ macro_rules! collect_acks {
         let mut all = Acknowledgements::new();
         for topic in $topics {
             for one in topic.partitions {
-                let said = one.acknowledgement_batches.into_iter().map(|batch| AckBatch {
+                let acks = one.acknowledgement_batches.into_iter().map(|batch| AckBatch {
                     first: batch.first_offset,
                     last: batch.last_offset,
                     ack_types: batch.acknowledge_types,
                 });
                 let partition = TopicPartition { topic: topic.topic_id, partition: one.partition_index };
-                all.config_result(partition).or_default().extend(said);
+                all.entry(partition).or_default().extend(acks);
             }
         }
         all

@@ -15,11 +15,14 @@ use meridian_types::{Lane, StreamName};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::{Instant, sleep_until};
 
-use super::acknowledge::{Acknowledgements, FINAL_EPOCH, INITIAL_EPOCH, acknowledge, close_session, resume_session, collect_acks, share_member_id};
+use super::acknowledge::{
+    Acknowledgements, FINAL_EPOCH, INITIAL_EPOCH, acknowledge, close_session, collect_acks, resume_session,
+    share_member_id,
+};
 use super::records::{Record, encode_batches};
 use super::{ShareError, error_fields};
-use crate::coordinator::share::session_state::{Lease, AckBatch};
 use crate::coordinator::share::session::{MAX_EVENTS_PER_CALL, ShareSession, release_leases};
+use crate::coordinator::share::session_state::{AckBatch, Lease};
 use crate::groups::native_groups::stream_ref;
 use crate::groups::{group_by_topic, permissions};
 use crate::session::Session;
@@ -82,9 +85,11 @@ async fn handle_fetch<C: Caller>(
         topic.partitions.iter().map(|&partition| TopicPartition { topic: topic.topic_id, partition })
     });
     let session_partitions = share_session.state.lock().update_partitions(acks.keys().copied(), forgotten);
-    let session_partitions = session_partitions.inspect_err(|_| session.groups().shares.close(&share_session))?;
+    let session_partitions =
+        session_partitions.inspect_err(|_| session.groups().shares.close(&share_session))?;
     acks.retain(|_, ack_batches| !ack_batches.is_empty());
-    let mut fetch = ResponseBuilder { session, share_session: &share_session, deadline, partitions: BTreeMap::new() };
+    let mut fetch =
+        ResponseBuilder { session, share_session: &share_session, deadline, partitions: BTreeMap::new() };
     for (partition, result) in acknowledge(caller, &share_session, &acks).await {
         let data = fetch.partition_mut(partition);
         (data.acknowledge_error_code, data.acknowledge_error_message) = error_fields(&result);
@@ -99,8 +104,9 @@ async fn handle_fetch<C: Caller>(
         }
     }
     let topics = group_by_topic(fetch.partitions.into_iter()).into_iter();
-    let topics =
-        topics.map(|(id, partitions)| ShareFetchableTopicResponse::default().with_topic_id(id).with_partitions(partitions));
+    let topics = topics.map(|(id, partitions)| {
+        ShareFetchableTopicResponse::default().with_topic_id(id).with_partitions(partitions)
+    });
     let response = ShareFetchResponse::default().with_responses(topics.collect());
     Ok(response.with_acquisition_lock_timeout_ms(share_session.lease_ms.load(Relaxed)))
 }
@@ -147,8 +153,17 @@ impl<C: Caller> ResponseBuilder<'_, C> {
 
     /// Polls the streams in rotation until one has events or the deadline passes. Returns `false` if the fetch cannot
     /// be served now.
-    async fn poll_streams(&mut self, mut streams: Vec<(StreamName, Lanes)>, events: usize, bytes: usize) -> bool {
-        let events = self.share_session.state.lock().lease_capacity(events.min(MAX_EVENTS_PER_CALL), Instant::now().into_std());
+    async fn poll_streams(
+        &mut self,
+        mut streams: Vec<(StreamName, Lanes)>,
+        events: usize,
+        bytes: usize,
+    ) -> bool {
+        let events = self
+            .share_session
+            .state
+            .lock()
+            .lease_capacity(events.min(MAX_EVENTS_PER_CALL), Instant::now().into_std());
         let mut unpolled = streams.len();
         while events > 0 && !streams.is_empty() {
             let remaining = self.deadline.saturating_duration_since(Instant::now());
@@ -227,8 +242,12 @@ impl<C: Caller> ResponseBuilder<'_, C> {
             // Copy the token, so that the lease does not keep the events' buffer alive.
             let token = leased.lease.to_vec().into();
             let duration = Duration::from_millis(leased.lease_ms);
-            let lease =
-                Lease { stream: stream.clone(), token, expires_at: now + duration, duration: duration.max(MIN_LEASE) };
+            let lease = Lease {
+                stream: stream.clone(),
+                token,
+                expires_at: now + duration,
+                duration: duration.max(MIN_LEASE),
+            };
             // A node on the previous release ignores the lane filter.
             let target = leased.lane.and_then(|lane| lanes.get(&Lane::try_from(&lane).ok()?));
             let entry = target.zip(leased.event.map(|event| Record::new(event, leased.tries)));
@@ -248,12 +267,19 @@ impl<C: Caller> ResponseBuilder<'_, C> {
             match encode_batches(records, epoch) {
                 Ok(batches) => encoded.push((partition, batches)),
                 // These deliveries count as attempts, so the events are eventually dead-lettered.
-                Err(error) => self.set_error(partition, ShareError::new(ResponseError::CorruptMessage, error)),
+                Err(error) => {
+                    self.set_error(partition, ShareError::new(ResponseError::CorruptMessage, error))
+                }
             }
         }
-        let reservation =
-            self.session.groups().shares.budget.reserve(encoded.iter().map(|(_, (bytes, _))| bytes.len()).sum());
-        let reservation = reservation.filter(|_| !leases.is_empty() && self.share_session.state.lock().insert_leases(&leases));
+        let reservation = self
+            .session
+            .groups()
+            .shares
+            .budget
+            .reserve(encoded.iter().map(|(_, (bytes, _))| bytes.len()).sum());
+        let reservation = reservation
+            .filter(|_| !leases.is_empty() && self.share_session.state.lock().insert_leases(&leases));
         let is_added = reservation.is_some();
         if let Some(reservation) = reservation {
             self.session.attach_guard(Box::new(reservation));

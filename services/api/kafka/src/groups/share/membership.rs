@@ -13,7 +13,7 @@ use kafka_protocol::messages::{
 use meridian_types::StreamName;
 use uuid::Uuid;
 
-use super::settings::{put_queue_settings, preset_settings};
+use super::settings::{preset_settings, put_queue_settings};
 use super::{ShareError, error_fields};
 use crate::Caller;
 use crate::coordinator::GroupName;
@@ -71,7 +71,10 @@ async fn handle_heartbeat<C: Caller>(
     let (caller, members) = (session.caller(), &session.groups().shares.members);
     let name = GroupName::resolve(caller, &request.group_id)?;
     let (id, known_epoch) = (request.member_id.as_str(), request.member_epoch);
-    if id.is_empty() || known_epoch < LEAVE_EPOCH || known_epoch == 0 && request.subscribed_topic_names.is_none() {
+    if id.is_empty()
+        || known_epoch < LEAVE_EPOCH
+        || known_epoch == 0 && request.subscribed_topic_names.is_none()
+    {
         let message = "invalid heartbeat: a member must send a client-generated id, and must join with epoch 0 and its \
          subscribed topics";
         return Err(ShareError::new(ResponseError::InvalidRequest, message));
@@ -80,12 +83,17 @@ async fn handle_heartbeat<C: Caller>(
         members.lock().leave(&name, id);
         return Ok((LEAVE_EPOCH, None));
     }
-    let existing =
-        members.lock().live_groups(Instant::now()).get(&name).and_then(|groups| Some(groups.get(id)?.profile.clone()));
-    let previous =
-        existing.or_else(|| (known_epoch == 0).then(MemberProfile::default)).ok_or(ResponseError::UnknownMemberId)?;
+    let existing = members
+        .lock()
+        .live_groups(Instant::now())
+        .get(&name)
+        .and_then(|groups| Some(groups.get(id)?.profile.clone()));
+    let previous = existing
+        .or_else(|| (known_epoch == 0).then(MemberProfile::default))
+        .ok_or(ResponseError::UnknownMemberId)?;
     let requested = request.subscribed_topic_names.as_ref();
-    let subscription = requested.map_or(previous.topic_names, |requested| requested.iter().map(|name| owned_str(name)).collect());
+    let subscription = requested
+        .map_or(previous.topic_names, |requested| requested.iter().map(|name| owned_str(name)).collect());
     let topic_names: Vec<&str> = subscription.iter().map(|name| &**name).collect();
     let context = permissions::authorize_member(session, &name, id, &topic_names).await?;
     let mut assigned = BTreeMap::new();
@@ -116,7 +124,11 @@ async fn handle_heartbeat<C: Caller>(
 ///
 /// Also rejects the name of a consumer group. Clients show the error message of a heartbeat, but only the code of a
 /// failed fetch.
-async fn prepare_queue<C: Caller>(caller: &C, stream: &StreamName, name: &GroupName) -> Result<(), ShareError> {
+async fn prepare_queue<C: Caller>(
+    caller: &C,
+    stream: &StreamName,
+    name: &GroupName,
+) -> Result<(), ShareError> {
     let Some(group) = get_any(caller, stream.as_str(), &name.name).await? else {
         if let Some(settings) = preset_settings(caller, &name.name).await? {
             put_queue_settings(caller, name.name.as_str(), vec![(stream.to_string(), settings)]).await?;
@@ -192,6 +204,8 @@ fn describe_member<C: Caller>(caller: &C, id: &str, member: &Member) -> shown::M
         .with_member_epoch(member.epoch)
         .with_client_id(str_bytes(&profile.client))
         .with_client_host(str_bytes(&profile.host))
-        .with_subscribed_topic_names(profile.topic_names.iter().map(|name| TopicName(str_bytes(name))).collect())
+        .with_subscribed_topic_names(
+            profile.topic_names.iter().map(|name| TopicName(str_bytes(name))).collect(),
+        )
         .with_assignment(shown::Assignment::default().with_topic_partitions(assigned.collect()))
 }

@@ -19,7 +19,9 @@ pub(crate) use membership::{share_group_describe, share_group_heartbeat};
 pub(crate) use offsets::{
     alter_share_group_offsets, delete_share_group_offsets, describe_share_group_offsets,
 };
-pub(crate) use settings::{put_queue_settings, preset_queue, list_queue_settings, store_preset, stored_preset};
+pub(crate) use settings::{
+    list_queue_settings, preset_queue, put_queue_settings, store_preset, stored_preset,
+};
 
 use kafka_protocol::ResponseError;
 use kafka_protocol::protocol::StrBytes;

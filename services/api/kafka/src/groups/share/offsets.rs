@@ -26,7 +26,7 @@ use meridian_wire::{ApiError, Reason, v1};
 use uuid::Uuid;
 
 use super::settings::preset_settings;
-use super::{ShareError, has_members, error_fields};
+use super::{ShareError, error_fields, has_members};
 use crate::coordinator::GroupName;
 use crate::groups::native_groups::{delete_group, get_queue, list_queues, stream_name, stream_ref};
 use crate::groups::str_bytes;
@@ -69,7 +69,8 @@ pub(crate) async fn describe_share_group_offsets<C: Caller>(
 ) -> DescribeShareGroupOffsetsResponse {
     let mut groups = Vec::with_capacity(request.groups.len());
     for requested in request.groups {
-        let group = DescribeShareGroupOffsetsResponseGroup::default().with_group_id(requested.group_id.clone());
+        let group =
+            DescribeShareGroupOffsetsResponseGroup::default().with_group_id(requested.group_id.clone());
         let topics = describe(session.caller(), requested).await;
         let (error, message) = error_fields(&topics);
         groups.push(
@@ -89,7 +90,8 @@ async fn describe<C: Caller>(
         // Include other regions' topics even if no member reads them, because their events wait in the queue.
         None => {
             let queues = list_queues(caller, name.name.as_str()).await?;
-            let streams: Vec<_> = queues.iter().filter_map(|queue| caller.cached_stream(stream_name(queue))).collect();
+            let streams: Vec<_> =
+                queues.iter().filter_map(|queue| caller.cached_stream(stream_name(queue))).collect();
             let all = names::all(&streams).into_iter().filter(|(_, topic)| !topic.is_hidden());
             all.map(|(name, topic)| (TopicName(str_bytes(name)), partitions_of(&topic).collect())).collect()
         }
@@ -179,13 +181,15 @@ async fn alter<C: Caller>(
             (find_topic(caller, &requested.topic_name).await, Vec::new(), Vec::new());
         for partition in requested.partitions {
             let target = topic.clone().and_then(|topic| {
-                let lane = topic.lane(partition.partition_index).ok_or(ResponseError::UnknownTopicOrPartition)?;
-                let next = u64::try_from(partition.start_offset).map_err(|_| ResponseError::InvalidRequest)?;
+                let lane =
+                    topic.lane(partition.partition_index).ok_or(ResponseError::UnknownTopicOrPartition)?;
+                let next =
+                    u64::try_from(partition.start_offset).map_err(|_| ResponseError::InvalidRequest)?;
                 Ok((lane, Offset(next)))
             });
             let (error, message) = error_fields(&target);
-            let response =
-                AlterShareGroupOffsetsResponsePartition::default().with_partition_index(partition.partition_index);
+            let response = AlterShareGroupOffsetsResponsePartition::default()
+                .with_partition_index(partition.partition_index);
             partitions.push(response.with_error_code(error).with_error_message(message));
             lanes.extend(target);
         }
@@ -220,21 +224,24 @@ async fn delete<C: Caller>(
     if queues.is_empty() {
         return Err(ResponseError::GroupIdNotFound.into());
     }
-    let is_consumed = |topic: &Topic| queues.iter().any(|queue| stream_name(queue) == topic.stream().name.as_str());
+    let is_consumed =
+        |topic: &Topic| queues.iter().any(|queue| stream_name(queue) == topic.stream().name.as_str());
     let mut streams: BTreeMap<_, (Arc<StreamView>, BTreeMap<Uuid, Topic>)> = BTreeMap::new();
     let mut topics = Vec::with_capacity(request.topics.len());
     for requested in request.topics {
-        let not_consumed =
-            || ShareError::new(ResponseError::UnknownTopicOrPartition, "the group does not consume this topic");
+        let not_consumed = || {
+            ShareError::new(ResponseError::UnknownTopicOrPartition, "the group does not consume this topic")
+        };
         let topic = find_topic(caller, &requested.topic_name)
             .await
             .and_then(|topic| Some(topic).filter(is_consumed).ok_or_else(not_consumed));
         let (error, message) = error_fields(&topic);
         let response = DeleteShareGroupOffsetsResponseTopic::default().with_topic_name(requested.topic_name);
-        topics.push(response.with_topic_id(topic_id(&topic)).with_error_code(error).with_error_message(message));
+        topics.push(
+            response.with_topic_id(topic_id(&topic)).with_error_code(error).with_error_message(message),
+        );
         if let Ok(topic) = topic {
-            let entry =
-                streams.entry(topic.stream().id).or_insert((topic.stream().clone(), BTreeMap::new()));
+            let entry = streams.entry(topic.stream().id).or_insert((topic.stream().clone(), BTreeMap::new()));
             entry.1.insert(topic.id(), topic);
         }
     }

@@ -26,12 +26,19 @@ impl Record {
         let v1::StoredEvent { offset, timestamp_ms, key, value, headers } = stored;
         let headers = headers.into_iter().map(|header| Header { key: header.key, value: header.value });
         let event = Event { key, value, headers: headers.collect(), timestamp: Timestamp(timestamp_ms) };
-        Self { offset: offset.cast_signed(), delivery_count: i16::try_from(attempts).unwrap_or(i16::MAX), event }
+        Self {
+            offset: offset.cast_signed(),
+            delivery_count: i16::try_from(attempts).unwrap_or(i16::MAX),
+            event,
+        }
     }
 
     /// Returns an upper bound on the encoded size, assuming that the event needs its own batch.
     pub fn max_bytes(&self) -> usize {
-        HEADER_BYTES + EVENT_OVERHEAD_BYTES + self.event.bytes() + HEADER_OVERHEAD_BYTES * self.event.headers.len()
+        HEADER_BYTES
+            + EVENT_OVERHEAD_BYTES
+            + self.event.bytes()
+            + HEADER_OVERHEAD_BYTES * self.event.headers.len()
     }
 }
 
@@ -39,10 +46,15 @@ impl Record {
 ///
 /// # Errors
 /// An event exceeds the limits that it was published under.
-pub(super) fn encode_batches(mut records: Vec<Record>, epoch: i32) -> Result<(Bytes, Vec<AcquiredRecords>), BatchError> {
+pub(super) fn encode_batches(
+    mut records: Vec<Record>,
+    epoch: i32,
+) -> Result<(Bytes, Vec<AcquiredRecords>), BatchError> {
     records.sort_unstable_by_key(|record| record.offset);
     let (mut bytes, mut acquired) = (BytesMut::new(), Vec::new());
-    for run in records.chunk_by(|previous, next| previous.offset + 1 == next.offset && previous.delivery_count == next.delivery_count) {
+    for run in records.chunk_by(|previous, next| {
+        previous.offset + 1 == next.offset && previous.delivery_count == next.delivery_count
+    }) {
         let mut batch = BatchBuilder::new(Codec::None).with_limits(Limits::STORED);
         run.iter().try_for_each(|record| batch.push(&record.event))?;
         let (first, last) = (&run[0], &run[run.len() - 1]);
@@ -63,7 +75,8 @@ mod tests {
     #[test]
     fn encodes_large_event() {
         let event = Event { value: Some(vec![7; 5 << 20].into()), ..Event::default() };
-        let (batch, _) = encode_batches(vec![Record { offset: 3, delivery_count: 1, event: event.clone() }], 0).unwrap();
+        let (batch, _) =
+            encode_batches(vec![Record { offset: 3, delivery_count: 1, event: event.clone() }], 0).unwrap();
         let decoded = decode(batch, &Limits::STORED).unwrap().next().unwrap();
         assert!(decoded.offset == Offset(3) && decoded.event == event);
     }

@@ -88,8 +88,11 @@ pub(crate) async fn store_preset<C: Caller>(
 pub(crate) async fn preset_queue<C: Caller>(caller: &C) -> Result<(String, v1::QueueSettings), ApiError> {
     if caller.cached_stream(SHARE_STATE_STREAM).is_none() {
         let settings = Some(v1::StreamSettings { partitions: 1, ..Default::default() });
-        let request =
-            v1::CreateStreamRequest { stream: Some(stream_ref(SHARE_STATE_STREAM)), settings, timeout_ms: CREATE_TIMEOUT_MS };
+        let request = v1::CreateStreamRequest {
+            stream: Some(stream_ref(SHARE_STATE_STREAM)),
+            settings,
+            timeout_ms: CREATE_TIMEOUT_MS,
+        };
         caller.call(request).await?;
     }
     Ok((SHARE_STATE_STREAM.to_owned(), v1::QueueSettings::default()))

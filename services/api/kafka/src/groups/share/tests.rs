@@ -213,7 +213,9 @@ async fn failed_ack_can_be_retried_and_lost_lease_is_reported() {
     fixture.queue.lock().next_error = Some(Reason::NotLeader);
     let mut codes = Vec::new();
     for (epoch, offset) in [(1, 0), (2, 0), (3, 1)] {
-        codes.push(ack_error_code(&fetch(&session, fixture.request(epoch, &["orders"], &[(offset, 1)])).await));
+        codes.push(ack_error_code(
+            &fetch(&session, fixture.request(epoch, &["orders"], &[(offset, 1)])).await,
+        ));
     }
     assert_eq!(codes, [ResponseError::RequestTimedOut.code(), 0, ResponseError::InvalidRecordState.code()]);
 }
@@ -292,7 +294,10 @@ async fn releases_events_that_do_not_fit_without_counting_attempt() {
     fixture.enqueue("orders", &[(0, 1, "large"), (1, 1, "b"), (2, 1, "c")]);
     let response =
         fetch(&session, fixture.request(0, &["orders"], &[]).with_max_records(2).with_max_bytes(1)).await;
-    assert_eq!((delivered(&response), fixture.take_settled()), (vec!["large 0/1".to_owned()], vec!["b untried".to_owned()]));
+    assert_eq!(
+        (delivered(&response), fixture.take_settled()),
+        (vec!["large 0/1".to_owned()], vec!["b untried".to_owned()])
+    );
     let mut reservation = fixture.groups.shares.budget.reserve(0).unwrap();
     let _ = (0..).step_by(16).take_while(|bytes| reservation.resize(*bytes)).count();
     assert_eq!(delivered(&fetch(&session, fixture.request(1, &[], &[])).await), [""; 0]);
@@ -308,8 +313,13 @@ async fn only_first_event_may_exceed_max_bytes() {
     let large: &'static str = "x".repeat(1000).leak();
     for (epoch, max_bytes, events) in [(0, 1500, 1), (1, 2100, 1), (2, 2500, 2)] {
         fixture.enqueue("orders", &[(0, 1, large), (2, 1, large), (4, 1, large), (5, 1, "small")]);
-        let response = fetch(&session, fixture.request(epoch, &["orders"], &[]).with_max_bytes(max_bytes)).await;
-        assert_eq!((delivered(&response).len(), fixture.take_settled().len()), (events, 4 - events), "{max_bytes}");
+        let response =
+            fetch(&session, fixture.request(epoch, &["orders"], &[]).with_max_bytes(max_bytes)).await;
+        assert_eq!(
+            (delivered(&response).len(), fixture.take_settled().len()),
+            (events, 4 - events),
+            "{max_bytes}"
+        );
         let bytes = response.responses[0].partitions[0].records.as_ref().unwrap().len();
         assert!(bytes <= max_bytes as usize, "{bytes} of {max_bytes}");
     }
@@ -330,7 +340,11 @@ async fn polls_streams_round_robin() {
     assert_eq!(events, ["a 0/1", "p 0/1", "b 1/1", "c 2/1"]);
 }
 
-async fn heartbeat(session: &Session<FakeCaller>, group: &'static str, epoch: i32) -> ShareGroupHeartbeatResponse {
+async fn heartbeat(
+    session: &Session<FakeCaller>,
+    group: &'static str,
+    epoch: i32,
+) -> ShareGroupHeartbeatResponse {
     let names = ["orders", "none"].map(|name| TopicName(name.into()));
     let request = ShareGroupHeartbeatRequest::default()
         .with_group_id(GroupId(group.into()))
@@ -348,7 +362,10 @@ async fn invalid_topic_name_yields_empty_assignment() {
         .with_member_id("one".into())
         .with_subscribed_topic_names(Some(vec![TopicName("^orders$".into())]));
     let joined = share_group_heartbeat(&session, 1, join.clone().with_group_id(group_id())).await;
-    assert_eq!((joined.error_code, joined.assignment.map(|assigned| assigned.topic_partitions.len())), (0, Some(0)));
+    assert_eq!(
+        (joined.error_code, joined.assignment.map(|assigned| assigned.topic_partitions.len())),
+        (0, Some(0))
+    );
     let rejected = share_group_heartbeat(&session, 1, join.with_group_id(GroupId("other".into()))).await;
     assert_eq!(rejected.error_code, ResponseError::GroupAuthorizationFailed.code());
 }
@@ -361,7 +378,10 @@ async fn member_gets_all_partitions_and_blocks_group_deletion() {
         heartbeat(&session, "billing", 0).await.error_code,
         ResponseError::InconsistentGroupProtocol.code()
     );
-    assert_eq!(heartbeat(&session, "other", 0).await.error_code, ResponseError::GroupAuthorizationFailed.code());
+    assert_eq!(
+        heartbeat(&session, "other", 0).await.error_code,
+        ResponseError::GroupAuthorizationFailed.code()
+    );
     let assigned = heartbeat(&session, "mails", 0).await.assignment.unwrap().topic_partitions;
     assert_eq!(
         (assigned.len(), assigned[0].topic_id, &assigned[0].partitions[..]),
@@ -414,8 +434,11 @@ async fn new_queue_uses_preset_settings() {
         let settings = vec![v1::ShareGroupSettings { group: request.group, lease_ms: 0, max_tries: 3 }];
         Ok(v1::ListShareGroupSettingsResponse { settings })
     });
-    let preset =
-        super::settings::preset_settings(&fixture.backend.caller(), &meridian_types::StreamName::new("mails").unwrap()).await;
+    let preset = super::settings::preset_settings(
+        &fixture.backend.caller(),
+        &meridian_types::StreamName::new("mails").unwrap(),
+    )
+    .await;
     assert_eq!(preset.unwrap(), Some(v1::QueueSettings { max_tries: 3, ..Default::default() }));
 }
 
@@ -434,7 +457,10 @@ async fn altering_one_partition_leaves_others_unchanged() {
     let request = AlterShareGroupOffsetsRequest::default().with_group_id(group_id());
     let request = request.with_topics(vec![topic.with_partitions(partitions.into())]);
     let altered = alter_share_group_offsets(&session, 0, request.clone()).await;
-    assert_eq!(altered.responses[0].partitions.iter().map(|entry| entry.error_code).collect::<Vec<_>>(), [0, 3]);
+    assert_eq!(
+        altered.responses[0].partitions.iter().map(|entry| entry.error_code).collect::<Vec<_>>(),
+        [0, 3]
+    );
     let all = DescribeShareGroupOffsetsRequestGroup::default().with_group_id(group_id()).with_topics(None);
     let describe_request = DescribeShareGroupOffsetsRequest::default().with_groups(vec![all]);
     let topics = describe_share_group_offsets(&session, 0, describe_request).await.groups.remove(0).topics;

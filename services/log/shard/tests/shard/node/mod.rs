@@ -180,7 +180,10 @@ pub fn runtime() -> tokio::runtime::Runtime {
 
 /// Returns a partition that maps to the local shard `shard_no`.
 pub fn partition_in(shard_no: u16) -> Partition {
-    (0..).map(Partition).find(|&partition| shard_of(STREAM, partition, SHARDS) == ShardNo(shard_no)).expect("one")
+    (0..)
+        .map(Partition)
+        .find(|&partition| shard_of(STREAM, partition, SHARDS) == ShardNo(shard_no))
+        .expect("one")
 }
 
 pub fn local_shard(shard_no: u16) -> ShardId {

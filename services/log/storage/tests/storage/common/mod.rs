@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use meridian_storage::{
-    Chain, Disk as _, DiskIdentity, Entry, Frame, FrameHeader, FrameKind, FrameLocation, Promise, Recovered, SimDisk,
-    VolumeReader,
+    Chain, Disk as _, DiskIdentity, Entry, Frame, FrameHeader, FrameKind, FrameLocation, Promise, Recovered,
+    SimDisk, VolumeReader,
 };
 use meridian_types::{
     ClusterUuid, DiskUuid, Hlc, LogEpoch, NodeId, Offset, Origin, Partition, RegionId, Seq, ShardId, ShardNo,
@@ -20,7 +20,8 @@ pub const SECRET: [u8; 16] = *b"0123456789abcdef";
 
 /// Returns the seeds to run: `base` of them, multiplied by `MERIDIAN_SEEDS`.
 pub fn seeds(base: u64) -> std::ops::Range<u64> {
-    let multiplier = std::env::var("MERIDIAN_SEEDS").map_or(1, |n| n.parse().expect("MERIDIAN_SEEDS is a number"));
+    let multiplier =
+        std::env::var("MERIDIAN_SEEDS").map_or(1, |n| n.parse().expect("MERIDIAN_SEEDS is a number"));
     // `MERIDIAN_SEED=n` reruns a single seed.
     match std::env::var("MERIDIAN_SEED") {
         Ok(seed) => {

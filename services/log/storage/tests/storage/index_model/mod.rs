@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use meridian_storage::index::{
-    AppliedMark, FrameEffects, Index, LaneState, IndexedFrame, MAX_RECENT_BATCHES, ProducerBatch, ProducerState,
-    RecentBatch, Usage,
+    AppliedMark, FrameEffects, Index, IndexedFrame, LaneState, MAX_RECENT_BATCHES, ProducerBatch,
+    ProducerState, RecentBatch, Usage,
 };
 use meridian_storage::{Chain, Frame, FrameHeader, FrameKind, FrameLocation};
 use meridian_types::{
@@ -116,8 +116,16 @@ impl LogGenerator {
         }
         // Client timestamps arrive out of order.
         let max_timestamp = Timestamp(hlc.time().0.saturating_sub(self.rng.random_range(0..2_000)));
-        let producer = self.rng.random_bool(0.7).then(|| self.next_producer_batch(lane, events)).filter(|_| events > 0);
-        FrameEffects { transaction: None, header, location: self.location, producer, max_timestamp, state_rows: None }
+        let producer =
+            self.rng.random_bool(0.7).then(|| self.next_producer_batch(lane, events)).filter(|_| events > 0);
+        FrameEffects {
+            transaction: None,
+            header,
+            location: self.location,
+            producer,
+            max_timestamp,
+            state_rows: None,
+        }
     }
 
     fn next_producer_batch(&mut self, lane: Lane, events: u32) -> ProducerBatch {
@@ -139,7 +147,8 @@ pub struct Workload {
 
 impl Workload {
     pub fn new(seed: u64) -> Self {
-        let logs = shards().into_iter().map(|shard| (shard, (LogGenerator::new(seed, shard), Vec::new()))).collect();
+        let logs =
+            shards().into_iter().map(|shard| (shard, (LogGenerator::new(seed, shard), Vec::new()))).collect();
         Self { seed, logs }
     }
 
@@ -183,7 +192,8 @@ impl Workload {
         lanes.sort_by_key(|(lane, _)| *lane);
         assert_eq!(index.all_lanes().expect("lanes"), lanes, "seed {seed}");
         for stream in (1..=STREAMS).map(StreamId) {
-            let stream_lanes: Vec<_> = lanes.iter().filter(|(lane, _)| lane.stream == stream).copied().collect();
+            let stream_lanes: Vec<_> =
+                lanes.iter().filter(|(lane, _)| lane.stream == stream).copied().collect();
             assert_eq!(index.lanes_of(stream).expect("lanes"), stream_lanes, "seed {seed}");
             let expected = usage.get(&stream).copied().unwrap_or_default();
             assert_eq!(index.usage(TENANT, stream).expect("usage"), expected, "seed {seed}, stream {stream}");
@@ -226,12 +236,17 @@ fn check_lane(index: &Index, lane: Lane, frames: &[FrameEffects], context: &str)
 
     let end = state.map_or(0, |state| state.end.0);
     for offset in (0..end + 2).step_by(1 + end as usize / 40).map(Offset) {
-        let contains_offset = |candidate: &&IndexedFrame| candidate.base_offset <= offset && offset < candidate.next_offset();
+        let contains_offset =
+            |candidate: &&IndexedFrame| candidate.base_offset <= offset && offset < candidate.next_offset();
         let expected = indexed.iter().find(contains_offset).copied();
         assert_eq!(index.locate(lane, offset).expect("a frame"), expected, "{context}, offset {offset}");
         let following: Vec<IndexedFrame> =
             indexed.iter().filter(|candidate| candidate.next_offset() > offset).take(3).copied().collect();
-        assert_eq!(index.read_lane(lane, offset, 3).expect("frames"), following, "{context}, offset {offset}");
+        assert_eq!(
+            index.read_lane(lane, offset, 3).expect("frames"),
+            following,
+            "{context}, offset {offset}"
+        );
     }
 
     let times: BTreeSet<u64> = frames

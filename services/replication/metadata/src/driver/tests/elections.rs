@@ -188,7 +188,10 @@ fn discards_promise_after_restart() {
     assert_eq!(harness.leader(), None);
     harness.promise_intact(1, log_end(1, 9));
     harness.run(100, &[1, 2, 3]);
-    assert_eq!(harness.leader(), Some(ElectedLeader { epoch: LeaderEpoch(1), node: NodeId(1), boot: Boot(2) }));
+    assert_eq!(
+        harness.leader(),
+        Some(ElectedLeader { epoch: LeaderEpoch(1), node: NodeId(1), boot: Boot(2) })
+    );
 }
 
 #[test]
@@ -266,7 +269,11 @@ fn retries_proposal_only_after_timeout() {
 #[test]
 fn unsettled_change_needs_both_sets() {
     let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
-    harness.apply(ChangeMembers::SetLearner { shard: shard(0), version: harness.row().version, node: Some(NodeId(4)) });
+    harness.apply(ChangeMembers::SetLearner {
+        shard: shard(0),
+        version: harness.row().version,
+        node: Some(NodeId(4)),
+    });
     let version = harness.row().version;
     harness.apply(ChangeMembers::ChangeMembers { shard: shard(0), version, members: ids(&[1, 2, 3, 4]) });
     harness.step(Input::StateChanged);
@@ -321,7 +328,11 @@ fn reverts_change_if_only_removed_member_can_lead() {
 #[test]
 fn quorum_of_new_set_alone_is_not_enough() {
     let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
-    harness.apply(ChangeMembers::SetLearner { shard: shard(0), version: harness.row().version, node: Some(NodeId(4)) });
+    harness.apply(ChangeMembers::SetLearner {
+        shard: shard(0),
+        version: harness.row().version,
+        node: Some(NodeId(4)),
+    });
     let (version, members) = (harness.row().version, ids(&[1, 2, 3, 4]));
     harness.apply(ChangeMembers::ChangeMembers { shard: shard(0), version, members });
     harness.step(Input::StateChanged);

@@ -33,7 +33,8 @@ fn new_driver_uses_seeded_heartbeats() {
     harness.now += 10_000;
     harness.driver = Driver::new(Config::default(), Timestamp(harness.now));
     for (node, ago) in [(1, 1200), (2, 90), (3, 10)] {
-        let heartbeat = Heartbeat { node: NodeId(node), boot: Boot(1), disk_full: false, led_shards: Vec::new() };
+        let heartbeat =
+            Heartbeat { node: NodeId(node), boot: Boot(1), disk_full: false, led_shards: Vec::new() };
         harness.driver.seed_heartbeat(heartbeat, Timestamp(harness.now - ago));
     }
     harness.step(Input::Tick);
@@ -96,7 +97,10 @@ fn resends_announcement_until_elected_node_leads() {
     harness.run(900, &[1, 2, 3]);
     assert!((3..=5).contains(&harness.announcements.len()), "{}", harness.announcements.len());
     assert!(
-        harness.announcements.iter().all(|(node, election)| *node == NodeId(1) && election.elected.node == NodeId(1))
+        harness
+            .announcements
+            .iter()
+            .all(|(node, election)| *node == NodeId(1) && election.elected.node == NodeId(1))
     );
     harness.non_leading_nodes.clear();
     harness.run(200, &[1, 2, 3]);
@@ -211,7 +215,11 @@ fn full_leader_stays_unless_majority_has_space() {
 #[test]
 fn set_change_settles_after_leader_commits() {
     let mut harness = Harness::with_leader(4, &[1, 2, 3], 1);
-    harness.apply(ChangeMembers::SetLearner { shard: shard(0), version: harness.row().version, node: Some(NodeId(4)) });
+    harness.apply(ChangeMembers::SetLearner {
+        shard: shard(0),
+        version: harness.row().version,
+        node: Some(NodeId(4)),
+    });
     let version = harness.row().version;
     harness.apply(ChangeMembers::ChangeMembers { shard: shard(0), version, members: ids(&[1, 2, 3, 4]) });
     harness.settled = false;
@@ -253,6 +261,7 @@ fn local_node_is_always_live() {
     harness.boots.insert(1, 2);
     harness.heartbeat(1);
     assert_eq!(harness.epochs_begun(), 1);
-    let reason = harness.driver.election_reason(&harness.state, harness.leader().unwrap(), Timestamp(harness.now));
+    let reason =
+        harness.driver.election_reason(&harness.state, harness.leader().unwrap(), Timestamp(harness.now));
     assert_eq!(reason, "the leader restarted");
 }

@@ -14,7 +14,7 @@ use meridian_types::{
 };
 
 use super::*;
-use crate::placement::{ChangeMembers, ElectedLeader, Bootstrap, Join, Placement, ShardRow};
+use crate::placement::{Bootstrap, ChangeMembers, ElectedLeader, Join, Placement, ShardRow};
 use crate::testing::{CLUSTER, disk};
 
 pub(super) fn shard(no: u16) -> ShardId {
@@ -35,7 +35,12 @@ pub(super) fn bootstrapped_region(nodes: u32) -> Placement {
     let mut state = Placement::default();
     let nodes = (1..=nodes).map(join).collect();
     state
-        .apply_change(ChangeMembers::Bootstrap(Bootstrap { cluster: CLUSTER, region: RegionId(1), replication: 3, nodes }))
+        .apply_change(ChangeMembers::Bootstrap(Bootstrap {
+            cluster: CLUSTER,
+            region: RegionId(1),
+            replication: 3,
+            nodes,
+        }))
         .unwrap();
     state
 }
@@ -207,7 +212,8 @@ impl Harness {
 fn ranks_spread_evenly() {
     let mut first_choices = [0usize; 5];
     for no in 0..320 {
-        let best = (0..5u32).max_by_key(|node| rank::rank(rank::Ranking::Leader, shard(no), NodeId(node + 1)));
+        let best =
+            (0..5u32).max_by_key(|node| rank::rank(rank::Ranking::Leader, shard(no), NodeId(node + 1)));
         first_choices[best.unwrap() as usize] += 1;
     }
     assert!(first_choices.iter().all(|count| (40..90).contains(count)), "{first_choices:?}");
@@ -216,6 +222,11 @@ fn ranks_spread_evenly() {
 #[test]
 fn default_timeouts_are_consistent() {
     let config = Config::default();
-    assert!(config.suspect_timeout < config.heartbeat_timeout && config.startup_grace < config.heartbeat_timeout);
-    assert!(config.fence_retry_interval < config.max_fence_retry_interval && config.preferred_leader_wait < Duration::from_millis(100));
+    assert!(
+        config.suspect_timeout < config.heartbeat_timeout && config.startup_grace < config.heartbeat_timeout
+    );
+    assert!(
+        config.fence_retry_interval < config.max_fence_retry_interval
+            && config.preferred_leader_wait < Duration::from_millis(100)
+    );
 }

@@ -115,7 +115,11 @@ fn one_way_partition_causes_few_elections() {
         for _ in 0..30_000 / STEP_MS {
             cluster.step();
         }
-        assert!(cluster.epochs_begun - before <= 4, "seed {seed}: {} epochs in 30 s", cluster.epochs_begun - before);
+        assert!(
+            cluster.epochs_begun - before <= 4,
+            "seed {seed}: {} epochs in 30 s",
+            cluster.epochs_begun - before
+        );
     }
 }
 

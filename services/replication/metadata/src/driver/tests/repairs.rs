@@ -77,7 +77,9 @@ fn restored_region(holders: &[(u32, u64)]) -> Harness {
 fn initial_sets(harness: &Harness) -> [Option<Vec<NodeId>>; 2] {
     [0, 1].map(|no| {
         harness.proposed.iter().rev().find_map(|change| match change {
-            ChangeMembers::CreateShard { shard: target, members } if *target == shard(no) => Some(members.clone()),
+            ChangeMembers::CreateShard { shard: target, members } if *target == shard(no) => {
+                Some(members.clone())
+            }
             _ => None,
         })
     })
@@ -99,7 +101,8 @@ fn initial_set_of_past_shard_includes_holders() {
     harness.run(1_000, &[1, 2, 3, 4, 5, 6]);
     assert_eq!(initial_sets(&harness)[0], sorted_set(&[low_ranked[0], low_ranked[1], top_ranked]));
     // There are more holders than replicas.
-    let mut harness = restored_region(&[(low_ranked[0], 9), (low_ranked[1], 7), (top_ranked, 1), (low_ranked[2], 8)]);
+    let mut harness =
+        restored_region(&[(low_ranked[0], 9), (low_ranked[1], 7), (top_ranked, 1), (low_ranked[2], 8)]);
     harness.run(1_000, &[1, 2, 3, 4, 5, 6]);
     assert_eq!(initial_sets(&harness)[0], sorted_set(low_ranked));
 }
@@ -111,7 +114,7 @@ fn colocates_new_shard_with_past_shard() {
         let (past, current) = (shard(no), ShardId { origin: home, ..shard(no) });
         let mut harness = Harness::new(6);
         let holders = [(past, [(NodeId(holder), Seq(9))].into())].into();
-        let config = Config { home: Some(home),  holders, ..Config::default() };
+        let config = Config { home: Some(home), holders, ..Config::default() };
         harness.driver = Driver::new(config, Timestamp(0));
         harness.step(Input::DesiredShards(vec![past, current]));
         let others: Vec<u32> = (1..=6).filter(|node| *node != holder).collect();
@@ -121,7 +124,8 @@ fn colocates_new_shard_with_past_shard() {
             "the holder is waited for"
         );
         harness.run(200, &[1, 2, 3, 4, 5, 6]);
-        let [past, current] = [past, current].map(|shard| harness.state.shard(shard).unwrap().members.clone());
+        let [past, current] =
+            [past, current].map(|shard| harness.state.shard(shard).unwrap().members.clone());
         assert!(past.contains(&NodeId(holder)) && past == current, "{past:?} {current:?}");
     }
 }
@@ -167,7 +171,10 @@ fn replaces_dead_member_after_grace() {
     harness.run(2_000, &[1, 2, 4]);
     assert_eq!(harness.row().members, ids(&[1, 2, 3]), "not before it has caught up");
     harness.settle(&[1, 2, 4]);
-    assert_eq!((harness.row().members.clone(), harness.row().previous_members.clone()), (ids(&[1, 2, 4]), None));
+    assert_eq!(
+        (harness.row().members.clone(), harness.row().previous_members.clone()),
+        (ids(&[1, 2, 4]), None)
+    );
     assert_eq!(harness.epochs_begun(), 0, "each change has begun its own epoch");
 }
 
@@ -210,7 +217,10 @@ fn past_shard_harness_with_full(nodes: u32, current: &[u32], full: Vec<u32>) -> 
     let holders = [(shard(0), [(NodeId(1), Seq(10))].into())].into();
     let config = Config { home: Some(home), holders, ..Config::default() };
     harness.driver = Driver::new(config, Timestamp(0));
-    harness.apply(ChangeMembers::CreateShard { shard: ShardId { origin: home, ..shard(0) }, members: ids(current) });
+    harness.apply(ChangeMembers::CreateShard {
+        shard: ShardId { origin: home, ..shard(0) },
+        members: ids(current),
+    });
     harness.heartbeat_all();
     harness
 }
@@ -222,7 +232,8 @@ fn keeps_longest_holder_until_majority_catches_up() {
         harness.apply(ChangeMembers::SetReplication { replicas: 2 });
         (harness.settled, harness.durable) = (settled, durable);
         harness.run(3_000, &[1, 2, 3]);
-        let dropped = harness.proposed.iter().any(|change| matches!(change, ChangeMembers::ChangeMembers { .. }));
+        let dropped =
+            harness.proposed.iter().any(|change| matches!(change, ChangeMembers::ChangeMembers { .. }));
         assert_eq!(dropped, !stays, "settled: {settled}, durable up to {durable}");
     }
 }

@@ -49,12 +49,21 @@ impl SimCluster {
                 let caught_up_learner = replica
                     .learner
                     .filter(|node| replica.acked.get(node).is_some_and(|len| len + 2 >= replica.log.len()));
-                Some(LeaderReport { shard: *shard, epoch: LeaderEpoch(epoch), settled, durable: Seq::ZERO, caught_up_learner })
+                Some(LeaderReport {
+                    shard: *shard,
+                    epoch: LeaderEpoch(epoch),
+                    settled,
+                    durable: Seq::ZERO,
+                    caught_up_learner,
+                })
             })
             .collect();
         let heartbeat = Heartbeat { node: id, boot: Boot(node.boot), disk_full: false, led_shards };
-        for (driver_id, driver_node) in
-            self.drivers.iter().map(|(driver_id, driver_node)| (*driver_id, driver_node.node)).collect::<Vec<_>>()
+        for (driver_id, driver_node) in self
+            .drivers
+            .iter()
+            .map(|(driver_id, driver_node)| (*driver_id, driver_node.node))
+            .collect::<Vec<_>>()
         {
             self.send(id, driver_node, Message::ToDriver(driver_id, Input::Heartbeat(heartbeat.clone())));
         }
@@ -106,7 +115,8 @@ impl SimCluster {
                         }
                         replica.promised = epoch.0;
                         let end = log_end(replica.log.last().copied().unwrap_or(0), replica.log.len() as u64);
-                        let unsure_from = replica.undamaged_log.as_ref().map(|_| Seq(replica.log.len() as u64 + 1));
+                        let unsure_from =
+                            replica.undamaged_log.as_ref().map(|_| Seq(replica.log.len() as u64 + 1));
                         FenceOutcome::Promised { end, unsure_from }
                     };
                     responses.push(FenceResponse { shard, epoch, outcome });

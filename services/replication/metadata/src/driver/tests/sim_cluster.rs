@@ -104,8 +104,10 @@ impl SimCluster {
         let up: Vec<NodeId> = self.nodes.iter().filter(|(_, node)| node.up).map(|(id, _)| *id).collect();
         let at = if up.is_empty() { NodeId(1) } else { up[self.rng.random_range(0..up.len())] };
         let driver = Driver::new(self.config.clone(), Timestamp(self.now));
-        self.drivers
-            .insert(self.next_driver_id, DriverInstance { driver, view: self.state.clone(), node: at, is_deposed: false });
+        self.drivers.insert(
+            self.next_driver_id,
+            DriverInstance { driver, view: self.state.clone(), node: at, is_deposed: false },
+        );
         self.next_driver_id += 1;
     }
 
@@ -125,7 +127,9 @@ impl SimCluster {
         if !node.up {
             node.up = true;
             node.boot += 1;
-            for replica in node.replicas.values_mut().filter(|replica| damage_logs && replica.undamaged_log.is_none()) {
+            for replica in
+                node.replicas.values_mut().filter(|replica| damage_logs && replica.undamaged_log.is_none())
+            {
                 replica.undamaged_log = Some(replica.log.clone());
                 let remaining_len = self.rng.random_range(0..=replica.log.len());
                 replica.log.truncate(remaining_len);
@@ -161,7 +165,9 @@ impl SimCluster {
     /// Advances the whole cluster by one step.
     pub fn step(&mut self) {
         self.now += STEP_MS;
-        let (due, later) = std::mem::take(&mut self.in_flight).into_iter().partition(|envelope| envelope.deliver_at <= self.now);
+        let (due, later) = std::mem::take(&mut self.in_flight)
+            .into_iter()
+            .partition(|envelope| envelope.deliver_at <= self.now);
         self.in_flight = later;
         for Envelope { from, to, boot, message, .. } in due {
             let streamed = matches!(message, Message::Append { .. } | Message::Ack { .. });
@@ -205,8 +211,12 @@ impl SimCluster {
         for effect in out {
             match effect {
                 Effect::Propose(changes) => self.propose(leadership, driver_node, changes),
-                Effect::Fence { node, epochs } => self.send(driver_node, node, Message::Fence(leadership, epochs)),
-                Effect::Announce { node, elections } => self.send(driver_node, node, Message::Announce(elections)),
+                Effect::Fence { node, epochs } => {
+                    self.send(driver_node, node, Message::Fence(leadership, epochs))
+                }
+                Effect::Announce { node, elections } => {
+                    self.send(driver_node, node, Message::Announce(elections))
+                }
             }
         }
     }
@@ -233,7 +243,9 @@ impl SimCluster {
             match change {
                 ChangeMembers::BeginEpoch { .. } => self.epochs_begun += 1,
                 ChangeMembers::ChangeMembers { .. } => self.set_changes += 1,
-                ChangeMembers::Elect { shard, epoch, node, boot } => self.check_elected(shard, epoch, node, boot),
+                ChangeMembers::Elect { shard, epoch, node, boot } => {
+                    self.check_elected(shard, epoch, node, boot)
+                }
                 _ => {}
             }
         }

@@ -114,7 +114,8 @@ impl PeerChannels for NodeChannels {
         if self.net.cut_links.lock().unwrap().contains(&(self.from, node)) {
             return Err(connect_error("cut"));
         }
-        let address = *self.net.addresses.lock().unwrap().get(&node).ok_or_else(|| connect_error("unknown"))?;
+        let address =
+            *self.net.addresses.lock().unwrap().get(&node).ok_or_else(|| connect_error("unknown"))?;
         Ok(self
             .cache
             .lock()
@@ -171,8 +172,10 @@ impl Node {
     }
 
     async fn run(&mut self, listener: TcpListener) {
-        let channels = NodeChannels { from: NodeId(self.id), net: Arc::clone(&self.net), cache: Mutex::default() };
-        let group = CatalogGroup::start(self.config.clone(), Arc::new(channels), abort_on_fatal()).await.unwrap();
+        let channels =
+            NodeChannels { from: NodeId(self.id), net: Arc::clone(&self.net), cache: Mutex::default() };
+        let group =
+            CatalogGroup::start(self.config.clone(), Arc::new(channels), abort_on_fatal()).await.unwrap();
         let service = RaftRouter::new(group.server(), None).into_service();
         let server = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         server.spawn(async move {

@@ -7,7 +7,7 @@ use meridian_batch::BatchView;
 use meridian_types::{Cursor, Timestamp};
 use meridian_wire::v1::event_service_server::EventService;
 use meridian_wire::v1::publish_batches_response::Result as Outcome;
-use meridian_wire::v1::subscribe_request::Request as PollResult;
+use meridian_wire::v1::subscribe_request::Request as ClientMessage;
 use meridian_wire::v1::subscribe_response::Response as Message;
 use meridian_wire::v1::subscribe_start::From;
 use meridian_wire::{ApiError, Reason, v1};
@@ -65,7 +65,7 @@ impl EventService for FakeService {
         request: Request<Streaming<v1::SubscribeRequest>>,
     ) -> Result<Response<Self::SubscribeStream>, Status> {
         let mut requests = request.into_inner();
-        let Some(v1::SubscribeRequest { request: Some(Asked::Start(mut start)) }) =
+        let Some(v1::SubscribeRequest { request: Some(ClientMessage::Start(mut start)) }) =
             requests.message().await?
         else {
             return Err(ApiError::new(
@@ -175,8 +175,8 @@ async fn serve_subscription(
         }
         tokio::select! {
             request = requests.next() => match request?.ok()?.request? {
-                Asked::Credit(grant) => credit = credit.saturating_add_unsigned(grant.bytes),
-                Asked::Start(_) => return None,
+                ClientMessage::Credit(grant) => credit = credit.saturating_add_unsigned(grant.bytes),
+                ClientMessage::Start(_) => return None,
             },
             changed = changed.changed() => changed.ok()?,
         }

@@ -24,7 +24,11 @@ impl GroupService for FakeService {
             }
             let response = state.heartbeat(&request, now)?;
             let has_changed = response.generation != request.generation || request.leaves;
-            Ok(if has_changed || now >= deadline { PollResult::Ready(response) } else { PollResult::RetryAt(deadline) })
+            Ok(if has_changed || now >= deadline {
+                PollResult::Ready(response)
+            } else {
+                PollResult::RetryAt(deadline)
+            })
         });
         Ok(Response::new(response.await?))
     }

@@ -23,8 +23,9 @@ impl QueueService for FakeService {
             None => StartFrom::Start,
         };
         let settings = settings.unwrap_or_default();
-        let (settings, existed) =
-            self.0.with_state(|state, now| state.put_queue((stream.as_ref(), &group), settings, &start, now))?;
+        let (settings, existed) = self
+            .0
+            .with_state(|state, now| state.put_queue((stream.as_ref(), &group), settings, &start, now))?;
         Ok(Response::new(v1::PutQueueResponse { settings: Some(settings), existed }))
     }
 
@@ -39,10 +40,14 @@ impl QueueService for FakeService {
         let events = self.0.poll_until_ready(|state, now| {
             let deadline = *deadline.get_or_insert(now + request.wait_ms);
             state.ensure_queue(queue_ref, now)?;
-            let (events, due) =
-                state.with_queue(queue_ref, now, |queue| (queue.lease(&request, now), queue.next_due(now)))?;
+            let (events, due) = state
+                .with_queue(queue_ref, now, |queue| (queue.lease(&request, now), queue.next_due(now)))?;
             let retry_at = due.map_or(deadline, |due| due.min(deadline));
-            Ok(if events.is_empty() && now < deadline { PollResult::RetryAt(retry_at) } else { PollResult::Ready(events) })
+            Ok(if events.is_empty() && now < deadline {
+                PollResult::RetryAt(retry_at)
+            } else {
+                PollResult::Ready(events)
+            })
         });
         let events = events.await?;
         self.0.with_state(|state, _| state.record(|hooks| hooks.leases.extend_from_slice(&events)));
@@ -64,7 +69,9 @@ impl QueueService for FakeService {
                 let lease_lost = || {
                     ApiError::new(Reason::LeaseLost, "the lease has expired or was already settled").into()
                 };
-                settled.map(|is_valid| v1::SettledLease { error: (!is_valid).then(lease_lost) }).collect::<Vec<_>>()
+                settled
+                    .map(|is_valid| v1::SettledLease { error: (!is_valid).then(lease_lost) })
+                    .collect::<Vec<_>>()
             })
         })?;
         Ok(Response::new(v1::SettleResponse { leases }))

@@ -17,7 +17,8 @@ impl StreamService for FakeService {
     ) -> Result<Response<v1::CreateStreamResponse>, Status> {
         let v1::CreateStreamRequest { stream, settings, .. } = request.into_inner();
         let settings = settings.unwrap_or_default();
-        let (stream, created) = self.0.with_state(|state, now| state.create(stream.as_ref(), settings, now))?;
+        let (stream, created) =
+            self.0.with_state(|state, now| state.create(stream.as_ref(), settings, now))?;
         Ok(Response::new(v1::CreateStreamResponse { stream: Some(stream), created, unheard: vec![] }))
     }
 
@@ -26,7 +27,9 @@ impl StreamService for FakeService {
         request: Request<v1::GetStreamRequest>,
     ) -> Result<Response<v1::GetStreamResponse>, Status> {
         let stream_ref = request.into_inner().stream;
-        let stream = self.0.with_state(|state, _| state.stream(stream_ref.as_ref()).map(|stream| stream.row.clone()))?;
+        let stream = self
+            .0
+            .with_state(|state, _| state.stream(stream_ref.as_ref()).map(|stream| stream.row.clone()))?;
         Ok(Response::new(v1::GetStreamResponse { stream: Some(stream) }))
     }
 
@@ -43,7 +46,8 @@ impl StreamService for FakeService {
             state.streams.values().map(|stream| stream.row.clone()).filter(is_selected).collect()
         });
         let total = streams.len();
-        let page_size = if self.0.with_state(|state, _| state.hooks.is_some()) { TEST_PAGE_SIZE } else { total };
+        let page_size =
+            if self.0.with_state(|state, _| state.hooks.is_some()) { TEST_PAGE_SIZE } else { total };
         let first: usize = page_token.parse().unwrap_or(0);
         let next = first + page_size;
         let next_page_token = if next < total { next.to_string() } else { String::new() };
@@ -73,7 +77,8 @@ impl StreamService for FakeService {
         &self,
         request: Request<v1::TrimStreamRequest>,
     ) -> Result<Response<v1::TrimStreamResponse>, Status> {
-        let is_logged = self.0.with_state(|state, _| state.record(|hooks| hooks.trims.push(request.into_inner())));
+        let is_logged =
+            self.0.with_state(|state, _| state.record(|hooks| hooks.trims.push(request.into_inner())));
         if is_logged { Ok(Response::new(v1::TrimStreamResponse {})) } else { unsupported("trim streams") }
     }
 

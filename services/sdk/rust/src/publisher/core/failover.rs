@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use meridian_wire::Reason;
 use meridian_wire::v1::PublishBatchesResponse;
-use meridian_wire::v1::publish_batches_response::Result as Answer;
+use meridian_wire::v1::publish_batches_response::Result as BatchOutcome;
 
 use super::super::error::{PublishError, Stored};
 use super::super::partition::{DroppedBatch, Partition};
@@ -35,7 +35,9 @@ impl RegionHealth {
     /// Updates the health from a response.
     pub(super) fn on_response(&mut self, now: Instant, response: &PublishBatchesResponse) {
         let is_out_of_service = match &response.result {
-            Some(Answer::Error(error)) => OUT_OF_SERVICE.iter().any(|reason| error.reason == reason.as_str()),
+            Some(BatchOutcome::Error(error)) => {
+                OUT_OF_SERVICE.iter().any(|reason| error.reason == reason.as_str())
+            }
             _ => false,
         };
         if is_out_of_service {

@@ -97,7 +97,8 @@ impl<W: Waiters> Core<W> {
     pub(super) fn fail_pending(&mut self, now: Instant, error: &ApiError) {
         for index in 0..self.partitions.len() {
             for DroppedBatch { waiters, events, attempts } in self.partitions[index].drop_all(now) {
-                let error = PublishError::Refused { error: error.clone(), stored: stored_after_attempts(attempts) };
+                let error =
+                    PublishError::Refused { error: error.clone(), stored: stored_after_attempts(attempts) };
                 self.resolve(waiters, events, Err(error));
             }
         }

@@ -10,7 +10,7 @@ use meridian_types::limits::PARTITIONS;
 use meridian_types::partition_for_key;
 use meridian_wire::Reason;
 use meridian_wire::v1::PublishBatchesResponse;
-use meridian_wire::v1::publish_batches_response::Result as Answer;
+use meridian_wire::v1::publish_batches_response::Result as BatchOutcome;
 
 use super::Core;
 use crate::publisher::partition::{Partition, ReclaimedBatch};
@@ -46,7 +46,8 @@ impl<W: Waiters> Core<W> {
 
     pub(super) fn add_partitions(&mut self, now: Instant, count: u32) {
         let settings = &self.settings;
-        let new_partition = || Partition::new(settings.codec, settings.batch_bytes, settings.event_bytes, now);
+        let new_partition =
+            || Partition::new(settings.codec, settings.batch_bytes, settings.event_bytes, now);
         let count = self.partitions.len().max(count as usize);
         self.partitions.resize_with(count, new_partition);
     }
@@ -105,7 +106,7 @@ impl<W: Waiters> Core<W> {
 pub(super) fn reported_partitions(response: &PublishBatchesResponse) -> u32 {
     let from_error = match &response.result {
         // The partition's leader may know of more partitions than the responding node.
-        Some(Answer::Error(error)) if error.reason == Reason::PartitionsChanged.as_str() => {
+        Some(BatchOutcome::Error(error)) if error.reason == Reason::PartitionsChanged.as_str() => {
             error.metadata.get("partitions").and_then(|count| count.parse().ok())
         }
         _ => None,

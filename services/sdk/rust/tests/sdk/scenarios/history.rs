@@ -76,8 +76,7 @@ impl History {
 
     /// Returns how many events a member has handled or failed.
     pub fn finished(&self, member: &str) -> usize {
-        let is_finished_by_member =
-            |entry: &&Entry| matches!(entry, Entry::Action(owner, action, _) if owner == member && *action != Action::Started);
+        let is_finished_by_member = |entry: &&Entry| matches!(entry, Entry::Action(owner, action, _) if owner == member && *action != Action::Started);
         self.entries.lock().iter().filter(is_finished_by_member).count()
     }
 
@@ -146,7 +145,8 @@ impl History {
                         "{member} got {delivered:?}, which is done"
                     );
                     let previous_attempt = tries.insert(number, delivered.tries).unwrap_or(0);
-                    let is_next = delivered.tries == previous_attempt + 1 || (delivered.tries > previous_attempt && !killed.is_empty());
+                    let is_next = delivered.tries == previous_attempt + 1
+                        || (delivered.tries > previous_attempt && !killed.is_empty());
                     assert!(is_next, "{member} got {delivered:?} after try {previous_attempt}");
                     attempt_spans.entry(number).or_insert((time, time)).1 = time;
                 }
@@ -161,7 +161,10 @@ impl History {
         if scenario.queue.as_ref().is_some_and(|queue| queue.ordered_by_key) {
             assert!(!next_of_key.is_empty(), "there are no keys");
             for (event, next) in next_of_key {
-                assert!(attempt_spans[event].1 < attempt_spans[next].0, "{next} was tried before {event} was done");
+                assert!(
+                    attempt_spans[event].1 < attempt_spans[next].0,
+                    "{next} was tried before {event} was done"
+                );
             }
         }
     }

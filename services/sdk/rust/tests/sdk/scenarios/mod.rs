@@ -1,16 +1,17 @@
 //! Runs the scenarios shared by all clients (services/sdk/scenarios) against the fake bus, and against a real cluster
 //! if `MERIDIAN_BIN` is set.
 
+mod cluster;
 mod history;
 mod scenario;
-mod cluster;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use history::{DeliveredEvent, History, Action};
+use cluster::TestCluster;
+use history::{Action, DeliveredEvent, History};
 use meridian_sdk::fake::FakeBus;
 use meridian_sdk::types::Partition;
 use meridian_sdk::{
@@ -20,7 +21,6 @@ use meridian_sdk::{
 use scenario::{Scenario, Step};
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
-use cluster::TestCluster;
 
 const SCENARIO_TIMEOUT: Duration = Duration::from_secs(60);
 /// The name of the group or queue.
@@ -188,7 +188,8 @@ impl ScenarioRunner {
         }
         let mut consumer = self.client.group_consumer(&self.stream, GROUP_NAME, options).await.unwrap();
         let (permits, stopper) = (Arc::new(Semaphore::new(0)), consumer.stopper());
-        let (history, task_permits, name) = (Arc::clone(&self.history), Arc::clone(&permits), name.to_owned());
+        let (history, task_permits, name) =
+            (Arc::clone(&self.history), Arc::clone(&permits), name.to_owned());
         let task = tokio::spawn(async move {
             while let Some(event) = consumer.next().await.unwrap() {
                 let delivered = DeliveredEvent::from(&event);

@@ -64,8 +64,10 @@ pub fn load_all() -> BTreeMap<String, Scenario> {
         let scenario = serde_json::from_slice(&std::fs::read(&file).unwrap());
         Some((name, scenario.unwrap_or_else(|error| panic!("{}: {error}", file.display()))))
     };
-    let scenarios: BTreeMap<String, Scenario> =
-        files.filter(|file| file.extension().is_some_and(|extension| extension == "json")).filter_map(read).collect();
+    let scenarios: BTreeMap<String, Scenario> = files
+        .filter(|file| file.extension().is_some_and(|extension| extension == "json"))
+        .filter_map(read)
+        .collect();
     assert!(!scenarios.is_empty(), "there are no scenarios");
     scenarios
 }

@@ -72,7 +72,10 @@ impl ClusterService for Node {
         let v1::AddNodeRequest { node, region, disk_uuid, peer, client, .. } = request.into_inner();
         let mut control = self.control.lock();
         let added = !control.placement.endpoints.contains_key(&node);
-        control.placement.admin_requests.push(format!("add {node} in {region} with {disk_uuid} at {peer} {client}"));
+        control
+            .placement
+            .admin_requests
+            .push(format!("add {node} in {region} with {disk_uuid} at {peer} {client}"));
         Ok(Response::new(v1::AddNodeResponse { added }))
     }
 
@@ -136,7 +139,11 @@ impl ClusterService for Node {
         request: Request<v1::RestoreRegionRequest>,
     ) -> Result<Response<v1::RestoreRegionResponse>, Status> {
         let v1::RestoreRegionRequest { region, incarnation, lost, .. } = request.into_inner();
-        self.control.lock().placement.admin_requests.push(format!("restore {region} {incarnation} without {lost:?}"));
+        self.control
+            .lock()
+            .placement
+            .admin_requests
+            .push(format!("restore {region} {incarnation} without {lost:?}"));
         Ok(Response::new(v1::RestoreRegionResponse { incarnation: incarnation + 1 }))
     }
 

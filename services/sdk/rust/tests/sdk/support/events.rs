@@ -96,7 +96,8 @@ impl Node {
                 Ok(Some(Ok(request))) => {
                     let (request_id, stream) = (request.request_id, request.stream.clone());
                     let faults = self.control.lock().faults.clone();
-                    if let Some(retry_after) = faults.reject_partition_zero.filter(|_| request.partition == 0) {
+                    if let Some(retry_after) = faults.reject_partition_zero.filter(|_| request.partition == 0)
+                    {
                         let result = Some(Outcome::Error(overloaded(retry_after).into()));
                         let response = v1::PublishBatchesResponse { request_id, result, partitions: 0 };
                         let _ = responses.send(Ok(response)).await;

@@ -28,7 +28,8 @@ impl CutProxy {
             loop {
                 let (client, _) = listener.accept().await.unwrap();
                 let max_bytes = limit.load(Ordering::Relaxed);
-                let budget = if max_bytes == 0 { usize::MAX } else { rng.random_range(max_bytes / 20..=max_bytes) };
+                let budget =
+                    if max_bytes == 0 { usize::MAX } else { rng.random_range(max_bytes / 20..=max_bytes) };
                 let counter = Arc::clone(&counter);
                 tokio::spawn(async move {
                     let Ok(server) = TcpStream::connect(target).await else { return };
@@ -72,7 +73,12 @@ async fn forward(mut client: TcpStream, mut server: TcpStream, mut budget: usize
     }
 }
 
-async fn forward_chunk(read: std::io::Result<usize>, bytes: &[u8], to: &mut TcpStream, budget: &mut usize) -> bool {
+async fn forward_chunk(
+    read: std::io::Result<usize>,
+    bytes: &[u8],
+    to: &mut TcpStream,
+    budget: &mut usize,
+) -> bool {
     let read = match read {
         Ok(read) if read > 0 => read.min(*budget),
         _ => return false,

@@ -218,7 +218,8 @@ impl FakeServer {
             let events = EventServiceServer::new(node.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
             let control = Arc::clone(&node.control);
             let authenticate = move |request: Request<()>| {
-                let credentials = request.metadata().get("authorization").and_then(|credentials| credentials.to_str().ok());
+                let credentials =
+                    request.metadata().get("authorization").and_then(|credentials| credentials.to_str().ok());
                 match &control.lock().authorization {
                     Some(key) if credentials != Some(key.as_str()) => {
                         Err(ApiError::new(Reason::Unauthenticated, "another key").into())

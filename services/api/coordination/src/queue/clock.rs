@@ -30,14 +30,14 @@ impl Clock {
     }
 
     /// Converts an instant to a tick, rounding up.
-    pub fn to_tick(&self, at: Instant) -> Tick {
+    pub fn to_tick(self, at: Instant) -> Tick {
         let elapsed = self.elapsed_at(at);
         let whole_ms = millis(elapsed);
         Tick(whole_ms + u64::from(elapsed > Duration::from_millis(whole_ms)))
     }
 
     /// Converts a tick to an instant. Returns `None` before the first update.
-    pub fn to_instant(&self, at: Tick) -> Option<Instant> {
+    pub fn to_instant(self, at: Tick) -> Option<Instant> {
         Some(self.origin? + Duration::from_millis(at.0))
     }
 

@@ -156,8 +156,8 @@ mod tests {
     fn counts_offsets_missing_from_other_extents() {
         let excess =
             |one: &[(u32, u64, u64)], other: &[(u32, u64, u64)]| extents(one).offsets_not_in(&extents(other));
-        assert_eq!(excess(&[(0, 0, 10)], &[(0, 0, 20)]), 0, "it has grown");
-        assert_eq!(excess(&[(0, 0, 10)], &[(0, 4, 20)]), 4, "it was copied anew");
+        assert_eq!(excess(&[(0, 0, 10)], &[(0, 0, 20)]), 0, "the lane has grown");
+        assert_eq!(excess(&[(0, 0, 10)], &[(0, 4, 20)]), 4, "the lane was copied again");
         assert_eq!(excess(&[(0, 0, 10)], &[(0, 30, 40)]), 10);
         assert_eq!(excess(&[(0, 10, 20)], &[(0, 0, 15)]), 5);
         assert_eq!(excess(&[(0, 0, 10), (1, 5, 8)], &[(0, 0, 10)]), 3);

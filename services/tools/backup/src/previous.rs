@@ -83,8 +83,8 @@ mod tests {
         assert_eq!(deleted(rejected(Reason::StreamNotFound)), Some(true));
         assert_eq!(deleted(rejected(Reason::TenantNotFound)), Some(true));
         assert_eq!(deleted(with_id(8)), Some(true), "its name is another's");
-        assert_eq!(deleted(rejected(Reason::PermissionDenied)), Some(false), "nobody can tell");
-        assert_eq!(deleted(with_id(7)), Some(false), "it came into sight a moment ago");
-        assert_eq!(deleted(rejected(Reason::NotReady)), None, "that says nothing");
+        assert_eq!(deleted(rejected(Reason::PermissionDenied)), Some(false), "deletion cannot be confirmed");
+        assert_eq!(deleted(with_id(7)), Some(false), "the stream has just become visible");
+        assert_eq!(deleted(rejected(Reason::NotReady)), None, "the error is inconclusive");
     }
 }

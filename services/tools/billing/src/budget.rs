@@ -40,7 +40,7 @@ struct BudgetRef {
 #[derive(Debug, Args)]
 pub struct Set {
     #[command(flatten)]
-    which: BudgetRef,
+    budget_ref: BudgetRef,
     /// Monthly amount in the currency of the organisation's rate card, such as 2500 or 99.50. Required for a new
     /// budget.
     #[arg(long, value_name = "AMOUNT")]
@@ -55,7 +55,7 @@ pub struct Set {
     #[arg(long, value_name = "PERCENT", value_delimiter = ',', value_parser = parse_percent)]
     thresholds: Vec<u32>,
     #[command(flatten)]
-    asked: ConnectionArgs,
+    connection: ConnectionArgs,
 }
 
 /// Arguments for `budget list`.
@@ -67,18 +67,18 @@ pub struct List {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    asked: ConnectionArgs,
+    connection: ConnectionArgs,
 }
 
 /// Arguments for `budget delete`.
 #[derive(Debug, Args)]
 pub struct Delete {
     #[command(flatten)]
-    which: BudgetRef,
+    budget_ref: BudgetRef,
     #[command(flatten)]
-    if_there: IgnoreNotFoundArgs,
+    ignore_not_found: IgnoreNotFoundArgs,
     #[command(flatten)]
-    asked: ConnectionArgs,
+    connection: ConnectionArgs,
 }
 
 fn parse_percent(text: &str) -> Result<u32, String> {
@@ -102,7 +102,7 @@ impl BudgetRef {
 
 impl Set {
     fn build_budget(&self, siblings: Vec<v1::Budget>) -> Result<v1::Budget, Failure> {
-        let BudgetRef { organisation, budget: name } = &self.which;
+        let BudgetRef { organisation, budget: name } = &self.budget_ref;
         let mut budget = match siblings.iter().find(|budget| budget.name == *name) {
             Some(existing) => existing.clone(),
             None if self.amount.is_some() => {
@@ -115,7 +115,7 @@ impl Set {
                 );
                 return Err(Failure::input(format!(
                     "{} does not exist{suggestion}; add --amount to create it",
-                    self.which.title()
+                    self.budget_ref.title()
                 )));
             }
         };
@@ -148,15 +148,15 @@ async fn fetch_budgets(
 pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Set(args) => {
-            let admin = args.asked.admin()?;
-            let budget = args.build_budget(args.which.list_siblings(&admin).await?)?;
+            let admin = args.connection.admin()?;
+            let budget = args.build_budget(args.budget_ref.list_siblings(&admin).await?)?;
             let response = admin.put_budget(budget.clone()).await;
             let response =
-                with_suggestions(&admin, [ResourceName::Organisation(&args.which.organisation)], response)
+                with_suggestions(&admin, [ResourceName::Organisation(&args.budget_ref.organisation)], response)
                     .await?;
             eprintln!(
                 "{} {}",
-                args.which.title(),
+                args.budget_ref.title(),
                 if response.changed { "was saved" } else { "is unchanged" }
             );
             if let Ok(Some(organisation)) = admin.organisation(&budget.organisation).await
@@ -171,8 +171,8 @@ pub async fn run(command: Command) -> Outcome {
                 eprintln!("meridian: {}", human::escape(&warning));
             }
         }
-        Command::List(List { organisation, json, asked }) => {
-            let budgets = fetch_budgets(&asked.admin()?, &organisation.unwrap_or_default(), false).await?;
+        Command::List(List { organisation, json, connection }) => {
+            let budgets = fetch_budgets(&connection.admin()?, &organisation.unwrap_or_default(), false).await?;
             match json {
                 true => budgets.iter().try_for_each(|row| output::json(&to_json(row)))?,
                 false => output::text(list_page(&budgets).text())?,
@@ -181,14 +181,14 @@ pub async fn run(command: Command) -> Outcome {
                 eprintln!("a forecast is available once a full day of the month has been metered");
             }
         }
-        Command::Delete(Delete { which, if_there, asked }) => {
-            let admin = asked.admin()?;
-            if !admin.delete_budget(&which.organisation, &which.budget).await.map_err(to_failure)? {
-                let siblings = which.list_siblings(&admin).await.unwrap_or_default();
+        Command::Delete(Delete { budget_ref, ignore_not_found, connection }) => {
+            let admin = connection.admin()?;
+            if !admin.delete_budget(&budget_ref.organisation, &budget_ref.budget).await.map_err(to_failure)? {
+                let siblings = budget_ref.list_siblings(&admin).await.unwrap_or_default();
                 let names: Vec<String> = siblings.into_iter().map(|budget| budget.name).collect();
-                return if_there.handle_missing(not_found(&which.title(), &which.budget, &names, "budget"));
+                return ignore_not_found.handle_missing(not_found(&budget_ref.title(), &budget_ref.budget, &names, "budget"));
             }
-            eprintln!("deleted {}", which.title());
+            eprintln!("deleted {}", budget_ref.title());
         }
     }
     Ok(Exit::Ok)

@@ -16,7 +16,7 @@ pub struct ConnectionArgs {
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_time)]
     timeout: Duration,
     #[command(flatten)]
-    whom: ClusterTarget,
+    target: ClusterTarget,
 }
 
 impl ConnectionArgs {
@@ -27,19 +27,19 @@ impl ConnectionArgs {
 
     /// Returns an admin client for a node in `region`.
     pub fn admin_in(&self, region: String) -> Result<Admin, Failure> {
-        Ok(self.whom.region(Some(region), self.timeout)?.admin())
+        Ok(self.target.region(Some(region), self.timeout)?.admin())
     }
 
     /// Returns a client for the system tenant, whose streams the cluster writes itself.
     pub fn client(&self) -> Result<Client, Failure> {
-        self.whom.tenant_client(TenantName::system(), self.timeout)
+        self.target.tenant_client(TenantName::system(), self.timeout)
     }
 
     /// Like `client`, but connects to `region` if one is given.
     pub fn client_in(&self, region: Option<String>) -> Result<Client, Failure> {
         region.map_or_else(
             || self.client(),
-            |region| self.whom.tenant_region(TenantName::system(), region, self.timeout),
+            |region| self.target.tenant_region(TenantName::system(), region, self.timeout),
         )
     }
 }

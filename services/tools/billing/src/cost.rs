@@ -27,7 +27,7 @@ pub struct Args {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    asked: ConnectionArgs,
+    connection: ConnectionArgs,
 }
 
 pub async fn run(args: Args) -> Outcome {
@@ -39,7 +39,7 @@ pub async fn run(args: Args) -> Outcome {
         page_size: 10_000,
         page_token: String::new(),
     };
-    let admin = args.asked.admin()?;
+    let admin = args.connection.admin()?;
     let cost = with_suggestions(
         &admin,
         [ResourceName::Organisation(&request.organisation)],

@@ -35,9 +35,9 @@ pub struct Start {
     #[arg(long, value_name = "TIME", value_parser = parse_window)]
     window: Option<Duration>,
     #[command(flatten)]
-    sure: ConfirmArgs,
+    confirmation: ConfirmArgs,
     #[command(flatten)]
-    asked: ConnectionArgs,
+    connection: ConnectionArgs,
 }
 
 /// Arguments for `billing status`.
@@ -47,7 +47,7 @@ pub struct Status {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    asked: ConnectionArgs,
+    connection: ConnectionArgs,
 }
 
 /// Arguments for `billing reconcile`.
@@ -60,7 +60,7 @@ pub struct Reconcile {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    asked: ConnectionArgs,
+    connection: ConnectionArgs,
 }
 
 /// Parses a window of at least one second. The node would treat zero as its default length.
@@ -76,8 +76,8 @@ fn parse_window(text: &str) -> Result<Duration, String> {
 pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Start(args) => start(&args).await,
-        Command::Status(Status { json, asked }) => {
-            let status = asked.admin()?.metering().await.map_err(to_failure)?;
+        Command::Status(Status { json, connection }) => {
+            let status = connection.admin()?.metering().await.map_err(to_failure)?;
             if json {
                 output::json(&status_json(&status))
             } else {
@@ -85,9 +85,9 @@ pub async fn run(command: Command) -> Outcome {
             }?;
             Ok(Exit::Ok)
         }
-        Command::Reconcile(Reconcile { month, json, asked }) => {
+        Command::Reconcile(Reconcile { month, json, connection }) => {
             let report =
-                asked.admin()?.reconciliation(&text::month_param(month)).await.map_err(to_failure)?;
+                connection.admin()?.reconciliation(&text::month_param(month)).await.map_err(to_failure)?;
             if json {
                 output::json(&reconciliation_json(&report))
             } else {
@@ -99,11 +99,11 @@ pub async fn run(command: Command) -> Outcome {
 }
 
 async fn start(args: &Start) -> Outcome {
-    let admin = args.asked.admin()?;
+    let admin = args.connection.admin()?;
     let (metering, is_new) = match admin.metering().await.map_err(to_failure)?.metering {
         Some(metering) => (metering, false),
         None => {
-            args.sure.confirm(
+            args.confirmation.confirm(
                 "enable usage metering? Metering cannot be disabled later, and nodes cannot be \
                  downgraded to a release without metering.",
             )?;

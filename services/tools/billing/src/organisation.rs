@@ -82,9 +82,9 @@ pub struct Create {
     /// Name of the organisation. Cannot be changed later.
     organisation: String,
     #[command(flatten)]
-    given: SetArgs,
+    updates: SetArgs,
     #[command(flatten)]
-    asked: ConnectionArgs,
+    connection: ConnectionArgs,
 }
 
 /// Arguments for `organisation update`.
@@ -93,11 +93,11 @@ pub struct Update {
     /// Name of the organisation.
     organisation: String,
     #[command(flatten)]
-    given: SetArgs,
+    updates: SetArgs,
     #[command(flatten)]
-    taken: RemoveArgs,
+    removals: RemoveArgs,
     #[command(flatten)]
-    asked: ConnectionArgs,
+    connection: ConnectionArgs,
 }
 
 /// Arguments for `organisation list`.
@@ -107,7 +107,7 @@ pub struct List {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    asked: ConnectionArgs,
+    connection: ConnectionArgs,
 }
 
 /// Arguments for `organisation describe`.
@@ -119,7 +119,7 @@ pub struct Describe {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    asked: ConnectionArgs,
+    connection: ConnectionArgs,
 }
 
 /// Arguments for `organisation delete`.
@@ -131,11 +131,11 @@ pub struct Delete {
     #[arg(long)]
     force: bool,
     #[command(flatten)]
-    if_there: IgnoreNotFoundArgs,
+    ignore_not_found: IgnoreNotFoundArgs,
     #[command(flatten)]
-    sure: ConfirmArgs,
+    confirmation: ConfirmArgs,
     #[command(flatten)]
-    asked: ConnectionArgs,
+    connection: ConnectionArgs,
 }
 
 fn parse_tenant_prefix(text: &str) -> Result<(String, String), String> {
@@ -233,15 +233,15 @@ pub async fn run(command: Command) -> Outcome {
         Command::Create(args) => create(&args).await?,
         Command::Update(args) => update(&args).await?,
         Command::Delete(args) => return delete(&args).await,
-        Command::List(List { json, asked }) => {
-            let organisations = asked.admin()?.list_organisations().await.map_err(to_failure)?;
+        Command::List(List { json, connection }) => {
+            let organisations = connection.admin()?.list_organisations().await.map_err(to_failure)?;
             match json {
                 true => organisations.iter().try_for_each(|row| output::json(&to_json(row)))?,
                 false => output::text(list_page(&organisations).text())?,
             }
         }
-        Command::Describe(Describe { organisation, json, asked }) => {
-            let fetched = fetch_existing(&asked.admin()?, &organisation).await?;
+        Command::Describe(Describe { organisation, json, connection }) => {
+            let fetched = fetch_existing(&connection.admin()?, &organisation).await?;
             if json { output::json(&to_json(&fetched)) } else { output::text(detail_page(&fetched).text()) }?;
         }
     }
@@ -255,13 +255,13 @@ async fn fetch_existing(admin: &Admin, name: &str) -> Result<v1::Organisation, F
     }
 }
 
-async fn create(Create { organisation: name, given, asked }: &Create) -> Result<(), Failure> {
-    let admin = asked.admin()?;
-    let desired = given.apply_to(v1::Organisation { name: name.clone(), ..Default::default() })?;
+async fn create(Create { organisation: name, updates, connection }: &Create) -> Result<(), Failure> {
+    let admin = connection.admin()?;
+    let desired = updates.apply_to(v1::Organisation { name: name.clone(), ..Default::default() })?;
     let is_new = match admin.put_organisation(desired, Some(0)).await {
         Err(error) if error.reason() == Some(Reason::VersionConflict) => {
             let current = fetch_existing(&admin, name).await?;
-            if given.apply_to(current.clone())? != current {
+            if updates.apply_to(current.clone())? != current {
                 let message = format!(
                     "organisation {name} already exists with different settings; use `meridian \
                      organisation update` to change it"
@@ -270,7 +270,7 @@ async fn create(Create { organisation: name, given, asked }: &Create) -> Result<
             }
             false
         }
-        result => with_suggestions(&admin, given.names(), result).await?.changed,
+        result => with_suggestions(&admin, updates.names(), result).await?.changed,
     };
     match is_new {
         true => eprintln!("created organisation {name}"),
@@ -279,20 +279,20 @@ async fn create(Create { organisation: name, given, asked }: &Create) -> Result<
     Ok(())
 }
 
-async fn update(Update { organisation: name, given, taken, asked }: &Update) -> Result<(), Failure> {
-    let admin = asked.admin()?;
+async fn update(Update { organisation: name, updates, removals, connection }: &Update) -> Result<(), Failure> {
+    let admin = connection.admin()?;
     let mut current = fetch_existing(&admin, name).await?;
-    taken.check(&current)?;
+    removals.check(&current)?;
     let mut attempts = 1;
     let changed = loop {
         let version = current.version;
-        match admin.put_organisation(given.apply_to(taken.remove_from(current))?, Some(version)).await {
+        match admin.put_organisation(updates.apply_to(removals.remove_from(current))?, Some(version)).await {
             Err(error)
                 if error.reason() == Some(Reason::VersionConflict) && attempts < MAX_UPDATE_ATTEMPTS =>
             {
                 attempts += 1
             }
-            result => break with_suggestions(&admin, given.names(), result).await?.changed,
+            result => break with_suggestions(&admin, updates.names(), result).await?.changed,
         }
         current = fetch_existing(&admin, name).await?;
     };
@@ -300,13 +300,13 @@ async fn update(Update { organisation: name, given, taken, asked }: &Update) -> 
     Ok(())
 }
 
-async fn delete(Delete { organisation: name, force, if_there, sure, asked }: &Delete) -> Outcome {
-    let admin = asked.admin()?;
+async fn delete(Delete { organisation: name, force, ignore_not_found, confirmation, connection }: &Delete) -> Outcome {
+    let admin = connection.admin()?;
     if admin.organisation(name).await.map_err(to_failure)?.is_none() {
-        return if_there.handle_missing(ResourceName::Organisation(name).not_found(&admin).await);
+        return ignore_not_found.handle_missing(ResourceName::Organisation(name).not_found(&admin).await);
     }
     let unbilled = if *force { " Its unbilled usage will never be billed." } else { "" };
-    sure.confirm(&format!(
+    confirmation.confirm(&format!(
         "delete organisation {name} and its budgets? Reusing the name later creates a separate \
          organisation.{unbilled}"
     ))?;
@@ -380,9 +380,9 @@ mod tests {
     }
 
     fn apply_update(before: v1::Organisation, args: &str) -> Result<v1::Organisation, String> {
-        let Update { given, taken, .. } =
+        let Update { updates, removals, .. } =
             TestCli::parse_from(format!("update acme {args}").split(' ')).update;
-        let after = taken.check(&before).and_then(|()| given.apply_to(taken.remove_from(before)));
+        let after = removals.check(&before).and_then(|()| updates.apply_to(removals.remove_from(before)));
         after.map_err(|failure| failure.message)
     }
 

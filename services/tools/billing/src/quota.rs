@@ -76,11 +76,11 @@ struct Limits {
 #[derive(Debug, Args)]
 pub struct Set {
     #[command(flatten)]
-    whose: SubjectArgs,
+    subject: SubjectArgs,
     #[command(flatten)]
     limits: Limits,
     #[command(flatten)]
-    asked: ConnectionArgs,
+    connection: ConnectionArgs,
 }
 
 /// Arguments for `quota list`.
@@ -99,18 +99,18 @@ pub struct List {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    asked: ConnectionArgs,
+    connection: ConnectionArgs,
 }
 
 /// Arguments for `quota delete`.
 #[derive(Debug, Args)]
 pub struct Delete {
     #[command(flatten)]
-    whose: SubjectArgs,
+    subject: SubjectArgs,
     #[command(flatten)]
-    if_there: IgnoreNotFoundArgs,
+    ignore_not_found: IgnoreNotFoundArgs,
     #[command(flatten)]
-    asked: ConnectionArgs,
+    connection: ConnectionArgs,
 }
 
 fn strip_per_second(text: &str) -> &str {
@@ -196,8 +196,8 @@ impl Limits {
 pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Set(args) => set(&args).await?,
-        Command::List(List { tenant, principal, region, json, asked }) => {
-            let admin = region.map_or_else(|| asked.admin(), |region| asked.admin_in(region))?;
+        Command::List(List { tenant, principal, region, json, connection }) => {
+            let admin = region.map_or_else(|| connection.admin(), |region| connection.admin_in(region))?;
             let response = fetch_quotas(&admin, &SubjectArgs { tenant, principal }.unlimited()).await?;
             match json {
                 true => response
@@ -207,8 +207,8 @@ pub async fn run(command: Command) -> Outcome {
                 false => output::text(list_page(&response).text())?,
             }
         }
-        Command::Delete(Delete { whose: subject, if_there, asked }) => {
-            let (admin, quota) = (asked.admin()?, subject.unlimited());
+        Command::Delete(Delete { subject, ignore_not_found, connection }) => {
+            let (admin, quota) = (connection.admin()?, subject.unlimited());
             let subject = subject_name(&quota);
             if !delete_quota(&admin, &quota).await? {
                 let quotas = fetch_quotas(&admin, &v1::Quota::default())
@@ -217,7 +217,7 @@ pub async fn run(command: Command) -> Outcome {
                     .unwrap_or_default();
                 let names: Vec<String> =
                     quotas.iter().filter_map(|row| row.quota.as_ref().map(subject_name)).collect();
-                return if_there.handle_missing(not_found(
+                return ignore_not_found.handle_missing(not_found(
                     &format!("quota of {subject}"),
                     &subject,
                     &names,
@@ -246,8 +246,8 @@ async fn delete_quota(admin: &Admin, subject: &v1::Quota) -> Result<bool, Failur
     admin.delete_quota(request).await.map_err(to_failure)
 }
 
-async fn set(Set { whose: subject, limits, asked }: &Set) -> Result<(), Failure> {
-    let (admin, unlimited) = (asked.admin()?, subject.unlimited());
+async fn set(Set { subject, limits, connection }: &Set) -> Result<(), Failure> {
+    let (admin, unlimited) = (connection.admin()?, subject.unlimited());
     let before = fetch_quotas(&admin, &unlimited).await?.quotas.into_iter().find_map(|row| row.quota);
     let quota = limits.apply_to(before.unwrap_or_else(|| unlimited.clone()));
     let changed = match quota == unlimited {
@@ -325,7 +325,7 @@ mod tests {
     #[test]
     fn set_preserves_omitted_limits() {
         let first = parse_set("--tenant shop --ingress 10MiB/s --requests 1000 --streams 0").unwrap();
-        let quota = first.limits.apply_to(first.whose.unlimited());
+        let quota = first.limits.apply_to(first.subject.unlimited());
         assert_eq!(
             describe_limits(&quota),
             "tenant:shop is limited to ingress 10.0 MiB/s, requests 1,000/s, streams 0"

@@ -53,7 +53,7 @@ pub struct Apply {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    asked: ConnectionArgs,
+    connection: ConnectionArgs,
 }
 
 /// Arguments for `rate-card list`.
@@ -63,7 +63,7 @@ pub struct List {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    asked: ConnectionArgs,
+    connection: ConnectionArgs,
 }
 
 /// Arguments for `rate-card show`.
@@ -78,7 +78,7 @@ pub struct Show {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    asked: ConnectionArgs,
+    connection: ConnectionArgs,
 }
 
 /// Arguments for `rate-card delete`.
@@ -87,11 +87,11 @@ pub struct Delete {
     /// Name of the rate card.
     card: String,
     #[command(flatten)]
-    if_there: IgnoreNotFoundArgs,
+    ignore_not_found: IgnoreNotFoundArgs,
     #[command(flatten)]
-    sure: ConfirmArgs,
+    confirmation: ConfirmArgs,
     #[command(flatten)]
-    asked: ConnectionArgs,
+    connection: ConnectionArgs,
 }
 
 pub async fn run(command: Command) -> Outcome {
@@ -99,8 +99,8 @@ pub async fn run(command: Command) -> Outcome {
         Command::Check(Check { files }) => return check(&files),
         Command::Apply(args) => apply(&args).await?,
         Command::Show(args) => show(&args).await?,
-        Command::List(List { json, asked }) => {
-            let cards = asked.admin()?.list_rate_cards().await.map_err(to_failure)?;
+        Command::List(List { json, connection }) => {
+            let cards = connection.admin()?.list_rate_cards().await.map_err(to_failure)?;
             if json {
                 cards.iter().try_for_each(|card| output::json(&to_json(card)))?;
             } else {
@@ -116,12 +116,12 @@ pub async fn run(command: Command) -> Outcome {
                 output::text(table::page(&columns, cards.into_iter().map(row)).text())?;
             }
         }
-        Command::Delete(Delete { card, if_there, sure, asked }) => {
-            let admin = asked.admin()?;
+        Command::Delete(Delete { card, ignore_not_found, confirmation, connection }) => {
+            let admin = connection.admin()?;
             if admin.rate_card(&card, 0).await.map_err(to_failure)?.is_none() {
-                return if_there.handle_missing(ResourceName::RateCard(&card).not_found(&admin).await);
+                return ignore_not_found.handle_missing(ResourceName::RateCard(&card).not_found(&admin).await);
             }
-            sure.confirm(&format!("delete rate card {card}?"))?;
+            confirmation.confirm(&format!("delete rate card {card}?"))?;
             admin.delete_rate_card(&card).await.map_err(to_failure)?;
             eprintln!("deleted rate card {card}");
         }
@@ -164,9 +164,9 @@ fn check(files: &[PathBuf]) -> Outcome {
     Ok(exit)
 }
 
-async fn apply(Apply { card: name, file, dry_run, asked }: &Apply) -> Result<(), Failure> {
+async fn apply(Apply { card: name, file, dry_run, connection }: &Apply) -> Result<(), Failure> {
     let (text, _) = read_card(file)?;
-    let response = asked.admin()?.put_rate_card(name, &text, *dry_run).await.map_err(to_failure)?;
+    let response = connection.admin()?.put_rate_card(name, &text, *dry_run).await.map_err(to_failure)?;
     let version = response.rate_card.unwrap_or_default().version;
     match (response.changed, dry_run) {
         (false, _) => eprintln!("rate card {name} is unchanged at version {version}"),
@@ -176,8 +176,8 @@ async fn apply(Apply { card: name, file, dry_run, asked }: &Apply) -> Result<(),
     Ok(())
 }
 
-async fn show(Show { card: name, version, json, asked }: &Show) -> Result<(), Failure> {
-    let admin = asked.admin()?;
+async fn show(Show { card: name, version, json, connection }: &Show) -> Result<(), Failure> {
+    let admin = connection.admin()?;
     match (admin.rate_card(name, version.unwrap_or(0)).await.map_err(to_failure)?, version) {
         (Some(card), _) if *json => output::json(&to_json(&card)),
         (Some(card), _) => output::file(card.text.as_bytes()),

@@ -53,12 +53,12 @@ pub struct SinkArgs {
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_time)]
     timeout: Duration,
     #[command(flatten)]
-    whom: ClusterTarget,
+    target: ClusterTarget,
 }
 
 impl SinkArgs {
     fn client(&self) -> Result<Client, Failure> {
-        self.whom.tenant_client(TenantName::system(), self.timeout)
+        self.target.tenant_client(TenantName::system(), self.timeout)
     }
 }
 

@@ -18,7 +18,7 @@ pub struct Args {
     #[command(flatten)]
     query: Query,
     #[command(flatten)]
-    asked: ConnectionArgs,
+    connection: ConnectionArgs,
 }
 
 /// Filters and output options of a usage report.
@@ -122,7 +122,7 @@ impl Query {
 
 pub async fn run(args: Args) -> Outcome {
     let request = args.query.request();
-    let admin = args.asked.admin()?;
+    let admin = args.connection.admin()?;
     let usage = admin.usage(request.clone()).await.map_err(to_failure)?;
     if usage.rows.is_empty() {
         // A deleted organisation or tenant may have had usage, so an unknown name is only a warning.

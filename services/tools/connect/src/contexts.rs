@@ -102,7 +102,7 @@ mod tests {
         let message = load(&env_var).unwrap_err().to_string();
         assert!(message.contains("contexts.toml: unknown key curent in this file"), "{message}");
         assert!(message.contains("(did you mean current?)"), "{message}");
-        assert!(update(&env_var, |_| Ok(())).is_err(), "what cannot be read is not written over");
+        assert!(update(&env_var, |_| Ok(())).is_err(), "an unreadable file is not overwritten");
 
         let xdg_env =
             |name: &str| (name == "XDG_CONFIG_HOME").then(|| "/x".to_owned()).or_else(|| env_var(name));

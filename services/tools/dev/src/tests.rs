@@ -170,7 +170,7 @@ async fn kafka_listeners_stay_enabled() {
     ports.dedup();
     assert_eq!(ports.len(), 4, "each has its own");
     assert_eq!(config().listen.kafka.map(|address| address.to_string()), addresses[1]);
-    assert_eq!(run_once(false).await, (plan, addresses), "it stays");
+    assert_eq!(run_once(false).await, (plan, addresses), "the plan and addresses are unchanged");
 }
 
 #[tokio::test]
@@ -217,12 +217,12 @@ async fn secure_cluster_stays_secure_after_move() {
     std::fs::remove_dir_all(second.join("us-1/tls")).unwrap();
     assert_eq!(run_once(&second, false).await.tls_ca, secure.tls_ca);
     assert_eq!((read(&second, "pki/ca.crt"), read(&second, "owner.key")), (ca.clone(), key.clone()));
-    assert!(second.join("us-1/tls/peer.crt").is_file(), "what is lost is made again");
+    assert!(second.join("us-1/tls/peer.crt").is_file(), "a lost certificate is recreated");
 
     // Certificates from another CA are replaced, and so is the owner key of a deleted cluster.
     std::fs::remove_dir_all(second.join("pki")).unwrap();
     let before = read(&second, "eu-1/tls/peer.crt");
-    assert!(run_with_events(&second, false).await.1, "it is said that there is another CA");
+    assert!(run_with_events(&second, false).await.1, "the new CA is reported");
     assert_ne!((read(&second, "pki/ca.crt"), read(&second, "eu-1/tls/peer.crt")), (ca, before));
 
     // Simulate a manually created CA.
@@ -257,7 +257,7 @@ async fn rejects_single_node_data_directory() {
             panic!("a node's data directory must be rejected")
         };
         assert!(matches!(error, DevError::NodeDataDir { .. }), "{error}");
-        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "nothing is made there");
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "nothing is created in the directory");
     }
 }
 
@@ -316,7 +316,7 @@ async fn rejects_invalid_options_with_specific_errors() {
     assert!(start_error(DevOptions { base_port: Some(65_400), ..defaults() }).await.contains("65602"));
     let wan = start_error(DevOptions { wan: Some("us-mars=1s".parse().unwrap()), ..defaults() }).await;
     assert!(wan.contains("--wan") && wan.contains("us-mars"), "{wan}");
-    assert!(!dir.path().join("dev.json").exists(), "nothing was laid out by what was refused");
+    assert!(!dir.path().join("dev.json").exists(), "a rejected start writes no plan");
 
     let (local_cluster, _events) = start(defaults(), in_process_launcher()).await.unwrap();
     let again = start(defaults(), in_process_launcher()).await.unwrap_err();
@@ -405,7 +405,7 @@ async fn starts_requested_nodes_per_region() {
         .to_string();
     assert!(other.contains("with 3 in region us, not 1"), "{other}");
     let (local_cluster, _events) = start(dev_options(), in_process_launcher()).await.unwrap();
-    assert_eq!(local_cluster.plan(), &plan, "it goes on with what is there");
+    assert_eq!(local_cluster.plan(), &plan, "the existing plan is reused");
     local_cluster.stop().await;
 }
 
@@ -537,7 +537,7 @@ async fn kills_and_restarts_node_by_name() {
     local_cluster.kill("us-2").await.unwrap();
     let died = wait_for_event(&mut events, |e| matches!(e, DevEvent::Died { .. })).await;
     assert!(matches!(&died, DevEvent::Died { node, .. } if node == "us-2"), "{died}");
-    assert!(matches!(local_cluster.kill("us").await, Err(DevError::NoSuchNode(_))), "a region is no node");
+    assert!(matches!(local_cluster.kill("us").await, Err(DevError::NoSuchNode(_))), "a region name is not a node name");
     local_cluster.start_node("us-2").await.unwrap();
     local_cluster.wait_ready("us-2", Duration::from_secs(20)).await.unwrap();
     let after: Vec<u32> = pids();

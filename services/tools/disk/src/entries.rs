@@ -35,13 +35,13 @@ impl EntryFilter {
 }
 
 /// Prints the matching rounds, file by file.
-pub fn print(folder: &DataDirInspector, filter: &EntryFilter, names: &DiskNames, is_json: bool) -> Outcome {
+pub fn print(data_dir: &DataDirInspector, filter: &EntryFilter, names: &DiskNames, is_json: bool) -> Outcome {
     let read_error = |error: std::io::Error| Failure {
         exit: Exit::CheckFailed,
-        message: format!("cannot read the volume in {}: {error}", folder.root.display()),
+        message: format!("cannot read the volume in {}: {error}", data_dir.root.display()),
     };
     let shard = filter.shard.as_deref().map(|text| names.parse_shard(text)).transpose()?;
-    let file_numbers = list_files(folder.volume()).map_err(read_error)?;
+    let file_numbers = list_files(data_dir.volume()).map_err(read_error)?;
     if let Some(file) = filter.file.filter(|file| !file_numbers.contains(file)) {
         return Err(Failure::input(format!(
             "the volume has no file {file}; its files are: {}",
@@ -50,7 +50,7 @@ pub fn print(folder: &DataDirInspector, filter: &EntryFilter, names: &DiskNames,
     }
     let mut found = false;
     for file in file_numbers.into_iter().filter(|file| filter.file.is_none_or(|filter| filter == *file)) {
-        let scanned = scan_file(folder.volume(), &folder.identity.secret, file).map_err(read_error)?;
+        let scanned = scan_file(data_dir.volume(), &data_dir.identity.secret, file).map_err(read_error)?;
         for round in scanned
             .rounds
             .iter()

@@ -39,9 +39,9 @@ pub enum Command {
 #[derive(Debug, Args)]
 pub struct Inspect {
     #[command(flatten)]
-    folder: DataDirArgs,
+    dir: DataDirArgs,
     #[command(flatten)]
-    wanted: EntryFilter,
+    filter: EntryFilter,
     /// Print JSON. With --file, --round or --shard, print one round per line.
     #[arg(long)]
     json: bool,
@@ -51,7 +51,7 @@ pub struct Inspect {
 #[derive(Debug, Args)]
 pub struct Check {
     #[command(flatten)]
-    folder: DataDirArgs,
+    dir: DataDirArgs,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -106,13 +106,13 @@ pub fn run(command: &Command) -> Outcome {
 }
 
 fn inspect(args: &Inspect) -> Outcome {
-    let (mut data_dir, config) = args.folder.open()?;
+    let (mut data_dir, config) = args.dir.open()?;
     if let Some(holder) = &data_dir.lock_holder {
         eprintln!("the node is running ({holder}), so the data on the disk may change during this command");
     }
-    if args.wanted.is_set() {
+    if args.filter.is_set() {
         let names = DiskNames::new(&data_dir.catalog(), config.as_ref());
-        return entries::print(&data_dir, &args.wanted, &names, args.json);
+        return entries::print(&data_dir, &args.filter, &names, args.json);
     }
     let parts = read_parts(&mut data_dir)?;
     let names = DiskNames::new(&parts.catalog, config.as_ref());
@@ -132,7 +132,7 @@ fn inspect(args: &Inspect) -> Outcome {
 }
 
 fn check(args: &Check) -> Outcome {
-    let (mut data_dir, config) = args.folder.open()?;
+    let (mut data_dir, config) = args.dir.open()?;
     let parts = if data_dir.lock_holder.is_none() { Some(read_parts(&mut data_dir)?) } else { None };
     // The node may have started during the read. In that case apparent damage may be a write in progress.
     let report = match (parts, &data_dir.lock_holder) {

@@ -316,10 +316,10 @@ mod tests {
             )
         };
         assert!(!has_moved(&[], 10) && !has_moved(&[], 12));
-        assert!(!has_moved(&[10], 3), "it was reset in Kafka");
+        assert!(!has_moved(&[10], 3), "the group was reset in Kafka");
         assert!(!has_moved(&[20, 10], 3), "a run was killed while it put it");
         assert!(has_moved(&[7], 8) && has_moved(&[], 8));
-        assert!(has_moved(&[20], 20), "it was reset here");
+        assert!(has_moved(&[20], 20), "the group was reset in Meridian");
     }
 
     #[test]

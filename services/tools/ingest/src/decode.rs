@@ -188,7 +188,7 @@ mod tests {
         assert_eq!(read(&zstd).unwrap(), "1\n2\n3\n");
         for compressed in [&mut gzip, &mut zstd] {
             compressed.truncate(compressed.len() - 3);
-            assert!(read(compressed).is_err(), "it was cut");
+            assert!(read(compressed).is_err(), "the input is truncated");
         }
     }
 }

@@ -32,7 +32,7 @@ pub struct Args {
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_time)]
     timeout: Duration,
     #[command(flatten)]
-    whom: ClusterTarget,
+    target: ClusterTarget,
 }
 
 fn parse_moment(text: &str) -> Result<Timestamp, String> {
@@ -40,7 +40,7 @@ fn parse_moment(text: &str) -> Result<Timestamp, String> {
 }
 
 pub async fn run(args: Args) -> Outcome {
-    let client = args.whom.tenant_client(TenantName::system(), args.timeout)?;
+    let client = args.target.tenant_client(TenantName::system(), args.timeout)?;
     let start = StartFrom::Time(args.since);
     let options = ConsumerOptions { from: start, timeout: args.timeout, ..ConsumerOptions::default() };
     let mut consumer = client.consumer(AUDIT_STREAM, options)?;
@@ -194,7 +194,7 @@ mod tests {
         let record = calls.apply(&completed).unwrap();
         assert_eq!((record.started_ms, record.json.as_bytes()), (1000, &completed[..]));
         for duplicate in [event("a", "requested", 1000, ""), completed] {
-            assert_eq!(calls.apply(&duplicate), None, "it is there twice");
+            assert_eq!(calls.apply(&duplicate), None, "a duplicate is ignored");
         }
         let open: Vec<String> = calls.unfinished().map(|record| record.event.id).collect();
         assert_eq!(open, ["b"]);

@@ -41,13 +41,13 @@ mod tests {
 
     #[test]
     fn only_the_owner_can_read_the_file() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("new/file");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("new/file");
         replace(&path, "one").unwrap();
         replace(&path, "two").unwrap();
         let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
         assert_eq!((mode(&path), mode(path.parent().unwrap())), (0o600, 0o700));
         assert_eq!(fs::read_to_string(&path).unwrap(), "two");
-        assert!(create(&path).is_err(), "it is there");
+        assert!(create(&path).is_err(), "the file already exists");
     }
 }

@@ -19,7 +19,7 @@ fn bills_late_usage_once_with_original_card_version() {
     // Replace the card, as if it had been deleted and recreated.
     cluster.put_card("list", &CENT_CARD.replace("0.01", "0.09"));
     cluster.advance_to("02-02").requests(SHOP, 1).report(US, day_start("01-31"), 30, 25).advance_to("04-01");
-    assert_eq!(lines(&cluster.draft(1, "03")), [""; 0], "it is on February's");
+    assert_eq!(lines(&cluster.draft(1, "03")), [""; 0], "the adjustment is on February's invoice");
     let february = cluster.seal(1, "02");
     assert_eq!(lines(&february), ["Requests 0.09", "Adjustment for 2026-01: Requests 0.25"]);
     assert_eq!(tenants(&february), ["shop 0.09", "search 0.25"]);
@@ -91,7 +91,7 @@ fn credit_notes_cannot_exceed_remaining_amount() {
     assert!(
         cluster.credit("INV-000001", 1, "0.01", "more").unwrap_err().message.contains("no remaining amount")
     );
-    assert_eq!(lines(&cluster.draft(1, "02")), [""; 0], "what is forgiven is not asked for again");
+    assert_eq!(lines(&cluster.draft(1, "02")), [""; 0], "a credited amount is not billed again");
 }
 
 #[test]

@@ -207,12 +207,12 @@ impl TestLedger {
                         .or_default() += item.counted;
                 }
                 LedgerEvent::Sealed(item) => {
-                    assert!(ids.insert(item.id()), "{item:?} was told before");
+                    assert!(ids.insert(item.id()), "{item:?} was emitted twice");
                     let key = (item.region, item.tenant, item.meter, Day::of(item.from));
                     *exported.entry(key).or_default() += i128::try_from(item.counted).unwrap();
                 }
                 LedgerEvent::Adjusted(item) => {
-                    assert!(ids.insert(item.id()), "{item:?} was told before");
+                    assert!(ids.insert(item.id()), "{item:?} was emitted twice");
                     let key = (item.frame.origin.region, item.tenant, item.meter, Day::of(item.window));
                     *exported.entry(key).or_default() += item.counted;
                 }

@@ -50,12 +50,12 @@ async fn each_record_is_in_the_tables_once_whatever_is_lost() {
     // The server crashes and restarts.
     let scenario = async {
         stream.add_window(US, 1, &[(SHOP, u64::MAX)]);
-        wait_until("it is stored", || fixture.status().sent == 8).await;
+        wait_until("the records are stored", || fixture.status().sent == 8).await;
         database.kill_server();
         stream.add_window(US, 2, &[(SHOP, 100), (LAB, 10)]);
-        wait_until("it fails", || fixture.status().trouble.is_some()).await;
+        wait_until("the sink fails", || fixture.status().trouble.is_some()).await;
         database.start_server(true);
-        wait_until("it goes on", || fixture.status().sent == 10).await;
+        wait_until("delivery resumes", || fixture.status().sent == 10).await;
     };
     fixture.run_during(&stream, scenario).await;
     let expected_totals = format!("8|{}", u128::from(u64::MAX) + 1638);

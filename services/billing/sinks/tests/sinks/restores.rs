@@ -74,10 +74,10 @@ async fn temporarily_short_lane_is_reported_and_not_resent() {
     let tail = stream.lanes.borrow_mut().get_mut(&US).unwrap().split_off(3);
     stream.add_window(US_RESTORED, 2, &[(SHOP, 300)]);
     let scenario = async {
-        wait_until("it goes on", || hook.count() == 3).await;
+        wait_until("delivery continues", || hook.count() == 3).await;
         stream.lanes.borrow_mut().get_mut(&US).unwrap().extend(tail);
         stream.add_window(US_RESTORED, 3, &[(SHOP, 4000)]);
-        wait_until("it goes on", || hook.count() == 4).await;
+        wait_until("delivery continues", || hook.count() == 4).await;
     };
     fixture.run_during(&stream, scenario).await;
     assert_eq!(fixture.event_log().matches("were lost in a restore").count(), 1);

@@ -81,7 +81,7 @@ async fn day_long_outage_blocks_no_other_sink_and_loses_nothing() {
             wait_until("the other has it", || other.count() as u64 == 2 * (hour + 1)).await;
         }
         let (read, failures) = (stream.frames_read.get(), fixture.failure_count());
-        wait_until("it tries on", || fixture.failure_count() > failures + 3).await;
+        wait_until("the sink retries", || fixture.failure_count() > failures + 3).await;
         assert_eq!(stream.frames_read.get(), read, "nothing is read ahead for it");
     };
     fixture.run_during(&stream, day).await;
@@ -96,14 +96,14 @@ async fn day_long_outage_blocks_no_other_sink_and_loses_nothing() {
 async fn run_survives_cluster_outage_and_waits_for_names() {
     let ((hook, fixture), stream) = (start_webhook("").await, FakeStream::new());
     let scenario = async {
-        wait_until("a round is through", || fixture.status().through.is_some()).await;
+        wait_until("a round completes", || fixture.status().through.is_some()).await;
         stream.is_unreachable.set(true);
-        wait_until("it says so", || fixture.event_log().contains("no node answers")).await;
+        wait_until("the outage is logged", || fixture.event_log().contains("no node answers")).await;
         stream.is_unreachable.set(false);
         stream.add_window(US, 0, &[(14, 5)]);
-        wait_until("it says so", || fixture.event_log().contains("has not received the name")).await;
+        wait_until("the missing name is logged", || fixture.event_log().contains("has not received the name")).await;
         stream.add_tenant(14, "new");
-        wait_until("it goes on", || {
+        wait_until("delivery resumes", || {
             fixture.events.borrow().last() == Some(&SinkEvent::Recovered) && hook.count() == 1
         })
         .await;
@@ -177,7 +177,7 @@ async fn rotates_signing_key_during_run() {
     fixture.write("signing", &old);
     assert!(fixture.check(&stream).await.unwrap_err().contains("401"));
     let scenario = async {
-        wait_until("it is refused", || fixture.event_log().contains("no signature fits")).await;
+        wait_until("the signature is rejected", || fixture.event_log().contains("no signature fits")).await;
         fixture.write("signing", &format!("{old}\n{}\n", whsec(&SIGNING_KEY)));
         wait_until("all is there", || hook.count() == 7).await;
     };

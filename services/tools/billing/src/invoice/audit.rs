@@ -32,23 +32,23 @@ struct AuditArgs {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    asked: ConnectionArgs,
+    connection: ConnectionArgs,
 }
 
 /// Arguments for `invoice replay`.
 #[derive(Debug, Args)]
 pub struct Replay {
     #[command(flatten)]
-    which: InvoiceSelector,
+    invoice_selector: InvoiceSelector,
     #[command(flatten)]
-    how: AuditArgs,
+    options: AuditArgs,
 }
 
 /// Arguments for `invoice explain`.
 #[derive(Debug, Args)]
 pub struct Explain {
     #[command(flatten)]
-    which: InvoiceSelector,
+    invoice_selector: InvoiceSelector,
     /// Invoice line number.
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     line: u32,
@@ -59,7 +59,7 @@ pub struct Explain {
     #[arg(long, value_name = "TOKEN", visible_alias = "page-token")]
     after: Option<String>,
     #[command(flatten)]
-    how: AuditArgs,
+    options: AuditArgs,
 }
 
 /// Checks that the caller can read the usage stream. Access to an invoice does not imply access to the usage of all
@@ -93,11 +93,11 @@ async fn load_ledger(
 }
 
 /// Runs `invoice replay`.
-pub async fn replay(Replay { which, how }: Replay) -> Outcome {
-    let client = how.asked.client_in(how.region.clone())?;
+pub async fn replay(Replay { invoice_selector, options }: Replay) -> Outcome {
+    let client = options.connection.client_in(options.region.clone())?;
     let admin = client.admin();
-    let sealed = selector::fetch_sealed(&admin, &which.to_ref()).await?;
-    let report = if how.at_node {
+    let sealed = selector::fetch_sealed(&admin, &invoice_selector.to_ref()).await?;
+    let report = if options.at_node {
         let invoice_ref = v1::InvoiceRef { number: sealed.number.clone(), ..Default::default() };
         admin.check_invoice(invoice_ref).await.map_err(to_failure)?
     } else {
@@ -105,13 +105,13 @@ pub async fn replay(Replay { which, how }: Replay) -> Outcome {
         meridian_invoice::replay(&load_ledger(&client, &sealed, &mut |_| {}).await?, &sealed)
     };
     let is_same = report.differences.is_empty();
-    if how.json {
+    if options.json {
         output::json(&json!({
-            "number": report.number, "same": is_same, "at_node": how.at_node, "frames": report.frames,
+            "number": report.number, "same": is_same, "at_node": options.at_node, "frames": report.frames,
             "sealed_digest": report.sealed_digest, "replayed_digest": report.replayed_digest, "differences": report.differences,
         }))?;
     } else {
-        output::text(replay_page(&sealed, &report, how.at_node).text())?;
+        output::text(replay_page(&sealed, &report, options.at_node).text())?;
     }
     Ok(if is_same { Exit::Ok } else { Exit::CheckFailed })
 }
@@ -133,9 +133,9 @@ fn replay_page(sealed: &v1::Invoice, report: &v1::CheckInvoiceResponse, at_node:
 }
 
 /// Runs `invoice explain`.
-pub async fn explain(Explain { which, line, limit, after, how }: Explain) -> Outcome {
-    let client = how.asked.client_in(how.region.clone())?;
-    let (admin, invoice_ref) = (client.admin(), which.to_ref());
+pub async fn explain(Explain { invoice_selector, line, limit, after, options }: Explain) -> Outcome {
+    let client = options.connection.client_in(options.region.clone())?;
+    let (admin, invoice_ref) = (client.admin(), invoice_selector.to_ref());
     let invoice =
         selector::fetch(&admin, &invoice_ref, Format::Unspecified).await?.invoice.unwrap_or_default();
     let request = v1::ListLineFramesRequest {
@@ -144,7 +144,7 @@ pub async fn explain(Explain { which, line, limit, after, how }: Explain) -> Out
         page_size: limit,
         page_token: after.unwrap_or_default(),
     };
-    let response = if how.at_node {
+    let response = if options.at_node {
         admin.line_frames(request).await.map_err(to_failure)?
     } else {
         check_usage_access(&client).await?;
@@ -158,12 +158,12 @@ pub async fn explain(Explain { which, line, limit, after, how }: Explain) -> Out
             load_ledger(&client, &invoice, &mut |entry| explanation.on_ledger_entry(entry)).await?;
         explanation.finish(&second_pass)
     };
-    if how.json {
+    if options.json {
         output::json(&to_json(&response))
     } else {
         output::text(explain_page(&invoice, &response).text())
     }?;
-    if !how.json && !response.next_page_token.is_empty() {
+    if !options.json && !response.next_page_token.is_empty() {
         eprintln!("to see more frames, add --after {}", human::escape(&response.next_page_token));
     }
     Ok(if frames_match_line(&response) { Exit::Ok } else { Exit::CheckFailed })

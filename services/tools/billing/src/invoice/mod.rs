@@ -59,9 +59,9 @@ pub struct Preview {
     #[arg(long = "final")]
     is_final: bool,
     #[command(flatten)]
-    form: OutputArgs,
+    output_args: OutputArgs,
     #[command(flatten)]
-    asked: ConnectionArgs,
+    connection: ConnectionArgs,
 }
 
 /// Arguments for `invoice seal`.
@@ -85,9 +85,9 @@ pub struct Seal {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    sure: ConfirmArgs,
+    confirmation: ConfirmArgs,
     #[command(flatten)]
-    asked: ConnectionArgs,
+    connection: ConnectionArgs,
 }
 
 /// Arguments for `invoice list`.
@@ -102,25 +102,25 @@ pub struct List {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    asked: ConnectionArgs,
+    connection: ConnectionArgs,
 }
 
 /// Arguments for `invoice show`.
 #[derive(Debug, Args)]
 pub struct Show {
     #[command(flatten)]
-    which: InvoiceSelector,
+    invoice_selector: InvoiceSelector,
     #[command(flatten)]
-    form: OutputArgs,
+    output_args: OutputArgs,
     #[command(flatten)]
-    asked: ConnectionArgs,
+    connection: ConnectionArgs,
 }
 
 /// Arguments for `invoice credit`.
 #[derive(Debug, Args)]
 pub struct Credit {
     #[command(flatten)]
-    which: InvoiceSelector,
+    invoice_selector: InvoiceSelector,
     /// Reason for the credit, printed on the credit note.
     #[arg(long, value_name = "TEXT")]
     reason: String,
@@ -134,19 +134,19 @@ pub struct Credit {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    sure: ConfirmArgs,
+    confirmation: ConfirmArgs,
     #[command(flatten)]
-    asked: ConnectionArgs,
+    connection: ConnectionArgs,
 }
 
 pub async fn run(command: Command) -> Outcome {
     match command {
-        Command::Preview(Preview { organisation, month, is_final, form, asked }) => {
-            let (admin, invoice_ref) = (asked.admin()?, selector::ref_for_month(&organisation, month));
+        Command::Preview(Preview { organisation, month, is_final, output_args, connection }) => {
+            let (admin, invoice_ref) = (connection.admin()?, selector::ref_for_month(&organisation, month));
             let exit = if is_final {
-                Box::pin(form.preview_final(&admin, &invoice_ref)).await?
+                Box::pin(output_args.preview_final(&admin, &invoice_ref)).await?
             } else {
-                form.fetch_and_write(&admin, &invoice_ref).await?
+                output_args.fetch_and_write(&admin, &invoice_ref).await?
             };
             // A sealed invoice excludes usage that was recorded later. The cost API reports how much that is.
             let request = v1::GetCostRequest { organisation, month: invoice_ref.month, ..Default::default() };
@@ -154,8 +154,8 @@ pub async fn run(command: Command) -> Outcome {
             left_out.iter().for_each(|reason| eprintln!("not included: {}", human::escape(reason)));
             Ok(exit)
         }
-        Command::Show(Show { which, form, asked }) => {
-            form.fetch_and_write(&asked.admin()?, &which.to_ref()).await
+        Command::Show(Show { invoice_selector, output_args, connection }) => {
+            output_args.fetch_and_write(&connection.admin()?, &invoice_selector.to_ref()).await
         }
         Command::Seal(args) => seal(args).await,
         Command::List(args) => list(args).await,
@@ -165,12 +165,12 @@ pub async fn run(command: Command) -> Outcome {
     }
 }
 
-async fn seal(Seal { organisation, month, early, is_final, json, sure, asked }: Seal) -> Outcome {
-    let admin = asked.admin()?;
+async fn seal(Seal { organisation, month, early, is_final, json, confirmation, connection }: Seal) -> Outcome {
+    let admin = connection.admin()?;
     let description = organisation.as_ref().map_or("the invoices of all organisations".to_owned(), |name| {
         format!("the {}invoice of {name}", if is_final { "final " } else { "" })
     });
-    sure.confirm(&format!(
+    confirmation.confirm(&format!(
         "seal {description} for {month}? A sealed invoice cannot be changed, only corrected with a credit note."
     ))?;
     let organisation = organisation.unwrap_or_default();
@@ -203,8 +203,8 @@ async fn seal(Seal { organisation, month, early, is_final, json, sure, asked }: 
     Ok(if response.left_out.is_empty() { Exit::Ok } else { Exit::CheckFailed })
 }
 
-async fn list(List { organisation, month, json, asked }: List) -> Outcome {
-    let (admin, organisation) = (asked.admin()?, organisation.unwrap_or_default());
+async fn list(List { organisation, month, json, connection }: List) -> Outcome {
+    let (admin, organisation) = (connection.admin()?, organisation.unwrap_or_default());
     let request = v1::ListInvoicesRequest {
         organisation: organisation.clone(),
         month: text::month_param(month),
@@ -221,14 +221,14 @@ async fn list(List { organisation, month, json, asked }: List) -> Outcome {
     Ok(Exit::Ok)
 }
 
-async fn credit(Credit { which, reason, line, amount, json, sure, asked }: Credit) -> Outcome {
-    let admin = asked.admin()?;
-    let invoice = selector::fetch_sealed(&admin, &which.to_ref()).await?;
+async fn credit(Credit { invoice_selector, reason, line, amount, json, confirmation, connection }: Credit) -> Outcome {
+    let admin = connection.admin()?;
+    let invoice = selector::fetch_sealed(&admin, &invoice_selector.to_ref()).await?;
     let amount_text = amount
         .as_ref()
         .map_or("the remaining amount".to_owned(), |amount| format!("{amount} {}", invoice.currency));
     let line_text = line.map(|line| format!("line {line} of ")).unwrap_or_default();
-    sure.confirm(&format!(
+    confirmation.confirm(&format!(
         "credit {amount_text} of {line_text}{}? A credit note cannot be undone.",
         page::title(&invoice)
     ))?;

@@ -35,7 +35,7 @@ pub struct Create {
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
     #[command(flatten)]
-    asked: ConnectionArgs,
+    connection: ConnectionArgs,
 }
 
 /// `api-key revoke`.
@@ -44,7 +44,7 @@ pub struct Revoke {
     /// Key ID from `api-key list`. The full key is also accepted, for example if it has leaked.
     id: String,
     #[command(flatten)]
-    asked: ConnectionArgs,
+    connection: ConnectionArgs,
 }
 
 fn parse_lifetime(text: &str) -> Result<Duration, String> {
@@ -64,7 +64,7 @@ pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Create(args) => create(args).await,
         Command::List(args) => list(args).await,
-        Command::Revoke(DeleteArgs { what: Revoke { id, asked: connection }, ignore_not_found }) => {
+        Command::Revoke(DeleteArgs { inner: Revoke { id, connection }, ignore_not_found }) => {
             let id = parse_key_id(&id)?;
             let revoked = connection.admin()?.revoke_api_key(&id.to_string()).await?;
             report_deletion(revoked, ignore_not_found, "revoked", format_args!("API key {id}"))
@@ -76,7 +76,7 @@ async fn create(args: Create) -> Outcome {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let expires_at_ms =
         args.expires_in.map_or(0, |time| u64::try_from((now + time).as_millis()).unwrap_or(u64::MAX));
-    let admin = args.asked.admin()?;
+    let admin = args.connection.admin()?;
     if let Some(path) = args.file.as_ref().filter(|path| path.exists()) {
         return Err(Failure::input(format!(
             "cannot write the API key: {} already exists and may contain a key that is in use; choose \
@@ -121,7 +121,7 @@ async fn list(args: List) -> Outcome {
     let time = |ms: u64, label: &str, never: &str| {
         if ms == 0 { never.to_owned() } else { format!("{label} {}", timestamp::format_utc(ms)) }
     };
-    for key in args.asked.admin()?.list_api_keys().await? {
+    for key in args.connection.admin()?.list_api_keys().await? {
         if args.json {
             output::json(&serde_json::json!({
                 "id": key.id,

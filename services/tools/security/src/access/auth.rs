@@ -34,7 +34,7 @@ pub struct WhoAmI {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    asked: ConnectionArgs,
+    connection: ConnectionArgs,
 }
 
 /// `auth can`.
@@ -48,7 +48,7 @@ pub struct Can {
     #[arg(long = "as", value_name = "PRINCIPAL")]
     principal: Option<String>,
     #[command(flatten)]
-    asked: ConnectionArgs,
+    connection: ConnectionArgs,
 }
 
 /// `auth new-owner`.
@@ -79,7 +79,7 @@ pub async fn run(command: Command) -> Outcome {
 }
 
 async fn who_am_i(args: WhoAmI) -> Outcome {
-    let identity = args.asked.admin()?.who_am_i().await?;
+    let identity = args.connection.admin()?.who_am_i().await?;
     let non_empty = |text: String| (!text.is_empty()).then_some(text);
     let time = |ms: u64| (ms > 0).then_some(ms);
     let row = IdentityRow {
@@ -123,7 +123,7 @@ async fn who_am_i(args: WhoAmI) -> Outcome {
 }
 
 async fn can(args: Can) -> Outcome {
-    let (admin, resource) = (args.asked.admin()?, args.asked.resource(&args.resource).await?);
+    let (admin, resource) = (args.connection.admin()?, args.connection.resource(&args.resource).await?);
     let response = admin.check_access(args.principal.as_deref(), args.permission.as_str(), &resource).await?;
     if response.allowed {
         output::line("yes")?;

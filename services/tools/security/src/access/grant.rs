@@ -32,12 +32,12 @@ pub struct Grant {
     /// does not have to exist yet. For the billing role, the resource must be `cluster`.
     resource: String,
     #[command(flatten)]
-    asked: ConnectionArgs,
+    connection: ConnectionArgs,
 }
 
 impl Grant {
     async fn to_wire(&self) -> Result<v1::Grant, Failure> {
-        let resource = self.asked.resource(&self.resource).await?;
+        let resource = self.connection.resource(&self.resource).await?;
         Ok(v1::Grant { principal: self.principal.clone(), role: self.role.to_string(), resource })
     }
 }
@@ -63,18 +63,18 @@ pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Create(grant) => {
             let message = grant.to_wire().await?;
-            let admin = grant.asked.admin()?;
+            let admin = grant.connection.admin()?;
             let created = admin.create_grant(message.clone()).await;
             let created = suggest::for_grant(&admin, &message, created).await?;
             print_result(if created { "now has role" } else { "already has role" }, &message);
         }
-        Command::Delete(DeleteArgs { what: grant, ignore_not_found }) => {
+        Command::Delete(DeleteArgs { inner: grant, ignore_not_found }) => {
             let message = grant.to_wire().await?;
-            let deleted = grant.asked.admin()?.delete_grant(message.clone()).await?;
+            let deleted = grant.connection.admin()?.delete_grant(message.clone()).await?;
             print_result(if deleted { "no longer has role" } else { "does not have role" }, &message);
             return Ok(if deleted || ignore_not_found { Exit::Ok } else { Exit::Rejected });
         }
-        Command::List(List { json, asked: connection }) => {
+        Command::List(List { json, connection }) => {
             for row in connection.admin()?.list_grants().await?.into_iter().map(Row::from) {
                 match json {
                     true => output::json(&row)?,

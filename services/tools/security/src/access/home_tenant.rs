@@ -28,7 +28,7 @@ pub struct Set {
     #[arg(value_name = "TENANT")]
     home: meridian_types::TenantName,
     #[command(flatten)]
-    asked: ConnectionArgs,
+    connection: ConnectionArgs,
 }
 
 /// `tenant home clear`.
@@ -37,25 +37,25 @@ pub struct Clear {
     /// Principal: service:NAME or user:NAME.
     principal: String,
     #[command(flatten)]
-    asked: ConnectionArgs,
+    connection: ConnectionArgs,
 }
 
 pub async fn run(command: Command) -> Outcome {
     match command {
-        Command::Set(Set { principal, home, asked: connection }) => {
+        Command::Set(Set { principal, home, connection }) => {
             let principal = service_principal(&principal);
             let request =
                 HomeTenant { principal: principal.clone(), tenant: home.to_string(), automatic: false };
             connection.admin()?.set_home_tenant(request).await?;
             eprintln!("the home tenant of {principal} is {home}");
         }
-        Command::Clear(Clear { principal, asked: connection }) => {
+        Command::Clear(Clear { principal, connection }) => {
             let principal = service_principal(&principal);
             let request = HomeTenant { principal: principal.clone(), ..HomeTenant::default() };
             connection.admin()?.set_home_tenant(request).await?;
             eprintln!("{principal} has no home tenant");
         }
-        Command::List(List { json, asked: connection }) => {
+        Command::List(List { json, connection }) => {
             for HomeTenant { principal, tenant, automatic } in connection.admin()?.list_home_tenants().await?
             {
                 if json {

@@ -36,14 +36,14 @@ pub struct List {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    asked: ConnectionArgs,
+    connection: ConnectionArgs,
 }
 
 /// Adds `--ignore-not-found` to the arguments of a delete command.
 #[derive(Debug, Args)]
 pub struct DeleteArgs<T: Args> {
     #[command(flatten)]
-    what: T,
+    inner: T,
     /// Succeed even if the object does not exist.
     #[arg(long)]
     ignore_not_found: bool,

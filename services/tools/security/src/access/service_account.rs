@@ -27,7 +27,7 @@ pub struct Create {
     #[arg(long, value_name = "TEXT", default_value = "")]
     description: String,
     #[command(flatten)]
-    asked: ConnectionArgs,
+    connection: ConnectionArgs,
 }
 
 /// `service-account delete`.
@@ -36,12 +36,12 @@ pub struct Delete {
     /// Name of the service account: NAME or service:NAME.
     name: String,
     #[command(flatten)]
-    asked: ConnectionArgs,
+    connection: ConnectionArgs,
 }
 
 pub async fn run(command: Command) -> Outcome {
     match command {
-        Command::Create(Create { name, description, asked: connection }) => {
+        Command::Create(Create { name, description, connection }) => {
             let name = service_principal(&name);
             let changed = connection.admin()?.create_service_account(&name, &description).await?;
             if changed {
@@ -50,12 +50,12 @@ pub async fn run(command: Command) -> Outcome {
                 eprintln!("{name} already exists");
             }
         }
-        Command::Delete(DeleteArgs { what: Delete { name, asked: connection }, ignore_not_found }) => {
+        Command::Delete(DeleteArgs { inner: Delete { name, connection }, ignore_not_found }) => {
             let name = service_principal(&name);
             let deleted = connection.admin()?.delete_service_account(&name).await?;
             return report_deletion(deleted, ignore_not_found, "deleted", name);
         }
-        Command::List(List { json, asked: connection }) => {
+        Command::List(List { json, connection }) => {
             for row in connection.admin()?.list_service_accounts().await? {
                 let (name, description, created_at_ms) = (row.name, row.description, row.created_at_ms);
                 match json {

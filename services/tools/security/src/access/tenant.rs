@@ -28,12 +28,12 @@ pub struct TenantArgs {
     /// Name of the tenant.
     name: String,
     #[command(flatten)]
-    asked: ConnectionArgs,
+    connection: ConnectionArgs,
 }
 
 pub async fn run(command: Command) -> Outcome {
     match command {
-        Command::Create(TenantArgs { name, asked: connection }) => {
+        Command::Create(TenantArgs { name, connection }) => {
             let created = connection.admin()?.create_tenant(&name).await?;
             if created {
                 eprintln!("created tenant {name}");
@@ -41,7 +41,7 @@ pub async fn run(command: Command) -> Outcome {
                 eprintln!("tenant {name} already exists");
             }
         }
-        Command::Delete(DeleteArgs { what: TenantArgs { name, asked: connection }, ignore_not_found }) => {
+        Command::Delete(DeleteArgs { inner: TenantArgs { name, connection }, ignore_not_found }) => {
             let admin = connection.admin()?;
             // Only needed for the notice below, so ignore errors: the caller may lack access, and older nodes have no
             // organisations.
@@ -58,7 +58,7 @@ pub async fn run(command: Command) -> Outcome {
             return report_deletion(deleted, ignore_not_found, "deleted", format_args!("tenant {name}"));
         }
         Command::Home(command) => return home_tenant::run(command).await,
-        Command::List(List { json, asked: connection }) => {
+        Command::List(List { json, connection }) => {
             for tenant in connection.admin()?.list_tenants().await? {
                 match json {
                     true => output::json(&serde_json::json!({ "name": tenant.name }))?,

@@ -260,7 +260,7 @@ mod tests {
         assert_eq!(progress.take_unsettled().iter().map(|stray| stray.next).collect::<Vec<_>>(), [6]);
         assert_eq!(progress.take_unsettled(), []);
         assert!(accept(&mut progress, 1, 6));
-        assert!(!accept(&mut progress, 1, 7), "it came later than what was asked for");
+        assert!(!accept(&mut progress, 1, 7), "the event is past the requested range");
         // The gap extends past the lane's end offset.
         assert!(progress.accept(lane(2), Offset(0), Offset(20)) && progress.is_empty());
         assert_eq!(progress.take_unsettled().iter().map(|stray| stray.next).collect::<Vec<_>>(), [7, 9]);

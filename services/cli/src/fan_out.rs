@@ -99,6 +99,6 @@ mod tests {
         assert_eq!((results, start.elapsed().as_secs()), (vec![None, Some(Ok(1)), Some(Ok(2))], 5));
         let results =
             collect_responses([after(3, Err(())), after(9, Ok(1))].into_iter(), STRAGGLER_TIMEOUT).await;
-        assert_eq!(results, [Some(Err(())), Some(Ok(1))], "what went wrong is no answer");
+        assert_eq!(results, [Some(Err(())), Some(Ok(1))], "an error does not count as a response");
     }
 }

@@ -272,7 +272,7 @@ async fn add(args: Add) -> Outcome {
 fn rebuild_index(file: &Path) -> Outcome {
     let input_error = |error: &dyn std::error::Error| Failure::input(error.to_string());
     let config = NodeConfig::load(file).map_err(|error| input_error(&error))?;
-    let had_index = data_dir::DataDir::open(&config).and_then(|folder| folder.discard_index());
+    let had_index = data_dir::DataDir::open(&config).and_then(|dir| dir.discard_index());
     let summary = if had_index.map_err(|error| input_error(&error))? {
         "deleted the index"
     } else {
@@ -493,7 +493,7 @@ mod tests {
         let not_joined = v1::Node { joined: Some(false), ..node(4, "us", Some(false)) };
         let joining = v1::Node { joining: true, ..node(5, "us", None) };
         let isolated = v1::Node { cut_off: true, ..node(6, "us", Some(true)) };
-        assert_eq!(state_name(&isolated), "cut off", "it lives by its own word alone");
+        assert_eq!(state_name(&isolated), "cut off", "only the node itself reports that it is live");
         let rows = merge_topologies(&[topology("us", vec![not_joined, joining])], &NodeNames::default());
         assert_eq!((rows[0].state, rows[1].state), ("not joined", "joining"));
     }

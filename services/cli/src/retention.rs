@@ -625,7 +625,7 @@ mod tests {
         let late = LaneRow { origin: "eu".into(), ..lane(Some(3), 12, &[]) };
         assert_eq!(late.describe_expiry(&both, 5), "now, or one hour after arrival in us: 12 events");
         let by_size = LaneRow { goes_at_ms: Some(9), ..late };
-        assert_eq!(by_size.describe_expiry(&both, 5), "now: 12 events", "a size limit holds at once");
+        assert_eq!(by_size.describe_expiry(&both, 5), "now: 12 events", "a size limit applies immediately");
         assert_eq!(LaneRow { last: None, ..lane(None, 0, &[]) }.describe_expiry(&none, 5), "-");
     }
 }

@@ -68,7 +68,7 @@ pub struct Create {
     #[arg(long, short, value_name = "N", default_value_t = 4)]
     partitions: u32,
     #[command(flatten)]
-    keep: RetentionArgs,
+    retention: RetentionArgs,
     /// Acknowledge events only after at least N regions have them on disk, even if the publisher requests fewer
     /// regions.
     #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
@@ -87,7 +87,7 @@ pub struct Create {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    patience: TimeoutArgs,
+    timeout_args: TimeoutArgs,
     #[command(flatten)]
     target: Target,
 }
@@ -101,7 +101,7 @@ pub struct Get {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    patience: TimeoutArgs,
+    timeout_args: TimeoutArgs,
     #[command(flatten)]
     target: Target,
 }
@@ -117,7 +117,7 @@ pub struct List {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    patience: TimeoutArgs,
+    timeout_args: TimeoutArgs,
     #[command(flatten)]
     target: Target,
 }
@@ -131,7 +131,7 @@ pub struct Update {
     #[arg(long, short, value_name = "N")]
     partitions: Option<u32>,
     #[command(flatten)]
-    keep: RetentionArgs,
+    retention: RetentionArgs,
     /// Remove all retention limits, so that events are retained forever.
     #[arg(long, conflicts_with_all = ["retention", "retention_bytes"])]
     no_retention: bool,
@@ -163,7 +163,7 @@ pub struct Update {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    patience: TimeoutArgs,
+    timeout_args: TimeoutArgs,
     #[command(flatten)]
     target: Target,
 }
@@ -180,7 +180,7 @@ pub struct Delete {
     #[arg(long)]
     ignore_not_found: bool,
     #[command(flatten)]
-    patience: TimeoutArgs,
+    timeout_args: TimeoutArgs,
     #[command(flatten)]
     target: Target,
 }
@@ -217,7 +217,7 @@ pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Create(args) => create(args).await,
         Command::Get(args) => {
-            let admin = args.target.any_region(args.patience.timeout)?.admin();
+            let admin = args.target.any_region(args.timeout_args.timeout)?.admin();
             let stream =
                 suggest::for_stream(&admin, &args.stream, admin.get_stream(&args.stream).await).await?;
             print(&StreamRow::from(stream), args.json)
@@ -233,7 +233,7 @@ pub async fn run(command: Command) -> Outcome {
 }
 
 async fn delete(args: Delete) -> Outcome {
-    let admin = args.target.any_region(args.patience.timeout)?.admin();
+    let admin = args.target.any_region(args.timeout_args.timeout)?.admin();
     let deleted = match confirm_and_delete(&args, &admin).await? {
         Err(error) if args.ignore_not_found && error.reason() == Some(Reason::StreamNotFound) => {
             eprintln!("stream {} does not exist", args.stream);
@@ -273,7 +273,7 @@ async fn confirm_and_delete(
 }
 
 async fn create(args: Create) -> Outcome {
-    let client = args.target.any_region(args.patience.timeout)?;
+    let client = args.target.any_region(args.timeout_args.timeout)?;
     let mut settings = StreamSettings {
         partitions: args.partitions,
         labels: args.label.into_iter().collect(),
@@ -281,7 +281,7 @@ async fn create(args: Create) -> Outcome {
         deletion_protection: args.deletion_protection.then_some(true),
         ..StreamSettings::default()
     };
-    args.keep.apply_to(&mut settings);
+    args.retention.apply_to(&mut settings);
     args.skip.apply_to(&mut settings);
     args.topic.apply(&mut settings);
     let admin = client.admin();
@@ -335,7 +335,7 @@ async fn warn_unconfirmed(unconfirmed: &[UnheardNode], consequence: &str, target
 }
 
 async fn list(args: List) -> Outcome {
-    let client = args.target.any_region(args.patience.timeout)?;
+    let client = args.target.any_region(args.timeout_args.timeout)?;
     if args.deleted {
         return deletions::list(&client.admin(), args.json).await;
     }
@@ -357,7 +357,7 @@ async fn list(args: List) -> Outcome {
 }
 
 async fn update(args: Update) -> Outcome {
-    let client = args.target.any_region(args.patience.timeout)?;
+    let client = args.target.any_region(args.timeout_args.timeout)?;
     let admin = client.admin();
     let current = admin.get_stream_to(MANAGE_PERMISSION, &args.stream).await;
     let current = suggest::for_stream(&admin, &args.stream, current).await?;
@@ -413,7 +413,7 @@ fn apply_update(mut settings: StreamSettings, args: &Update) -> StreamSettings {
     for region in &args.remove_region_retention {
         settings.region_retention.remove(region);
     }
-    args.keep.apply_to(&mut settings);
+    args.retention.apply_to(&mut settings);
     args.skip.apply_to(&mut settings);
     args.topic.apply(&mut settings);
     for key in &args.remove_label {
@@ -506,12 +506,12 @@ mod tests {
     use clap::Parser as _;
 
     use super::*;
-    use crate::commands::{Cli, Command as Top};
+    use crate::commands::{Cli, Command as CliCommand};
 
     fn update(options: &str) -> Update {
         let line = format!("meridian stream update s --endpoint a:1 {options}");
         match Cli::try_parse_from(line.split_whitespace()).unwrap().command {
-            Top::Stream(Command::Update(args)) => args,
+            CliCommand::Stream(Command::Update(args)) => args,
             _ => panic!("an update"),
         }
     }

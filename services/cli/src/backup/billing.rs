@@ -42,9 +42,9 @@ pub struct Invoice {
     #[arg(long, value_name = "NUMBER")]
     backup: Option<u64>,
     #[command(flatten)]
-    which: selector::InvoiceSelector,
+    selector: selector::InvoiceSelector,
     #[command(flatten)]
-    form: OutputArgs,
+    output: OutputArgs,
 }
 
 /// Returns the usage ledger of a backup, and the month in which the backup was created.
@@ -94,10 +94,10 @@ fn with_backup_commands(message: &str) -> String {
 /// Runs `backup invoice`.
 pub async fn invoice(args: Invoice) -> Outcome {
     let (ledger, backup_month) = load_ledger(&args.from, args.backup).await?;
-    let result = meridian_invoice::find(&ledger, &args.which.to_ref(), backup_month);
+    let result = meridian_invoice::find(&ledger, &args.selector.to_ref(), backup_month);
     let invoice = result.map_err(|error| Failure::input(with_backup_commands(&error.message)))?;
     let documents = ledger.facts().invoices_of(invoice.organisation_id).iter();
     let notes = documents.filter(|note| !invoice.number.is_empty() && note.corrects == invoice.number);
     let notes: Vec<_> = notes.map(|note| meridian_invoice::summary(note)).collect();
-    args.form.render(&invoice, &notes)
+    args.output.render(&invoice, &notes)
 }

@@ -21,11 +21,11 @@ pub struct Args {
     #[arg(long)]
     full: bool,
     #[command(flatten)]
-    whom: RegionArgs,
+    target: RegionArgs,
 }
 
 pub async fn run(args: Args) -> Outcome {
-    let client = args.whom.client(args.to.backups.timeout)?;
+    let client = args.target.client(args.to.backups.timeout)?;
     Location::create_dir(&args.to.backups.place).map_err(to_failure)?;
     let location = args.to.backups.location()?;
     let created = meridian_backup::create(

@@ -107,12 +107,12 @@ struct RegionArgs {
     #[arg(long, value_name = "REGION")]
     region: Option<String>,
     #[command(flatten)]
-    anywhere: ClusterTarget,
+    cluster: ClusterTarget,
 }
 
 impl RegionArgs {
     fn client(&self, timeout: Duration) -> Result<Client, Failure> {
-        self.anywhere.region(self.region.clone(), timeout)
+        self.cluster.region(self.region.clone(), timeout)
     }
 }
 

@@ -16,7 +16,7 @@ use super::{LocationOutputArgs, streams_json, to_failure};
 #[command(group = clap::ArgGroup::new("kept").args(["keep_last", "keep_within"]).multiple(true).required(true))]
 pub struct Args {
     #[command(flatten)]
-    of: LocationOutputArgs,
+    common: LocationOutputArgs,
     /// Keep the last N complete backups.
     #[arg(long, value_name = "N", value_parser = parse_last)]
     keep_last: Option<NonZeroUsize>,
@@ -37,12 +37,12 @@ fn parse_last(text: &str) -> Result<NonZeroUsize, String> {
 }
 
 pub async fn run(args: Args) -> Outcome {
-    let location = args.of.backups.location()?;
+    let location = args.common.backups.location()?;
     let keep = KeepPolicy { last: args.keep_last, within: args.keep_within };
     let pruning = meridian_backup::plan_prune(&location, keep).await.map_err(to_failure)?;
     let should_remove = !args.dry_run && !pruning.is_empty();
     let should_prompt = should_remove && !args.yes && prompt::is_interactive();
-    if !args.of.json {
+    if !args.common.json {
         output::text(render_plan(&pruning).text())?;
     } else if should_prompt {
         eprint!("{}", render_plan(&pruning).text());
@@ -55,7 +55,7 @@ pub async fn run(args: Args) -> Outcome {
     if should_remove {
         meridian_backup::prune(&pruning).await.map_err(to_failure)?;
     }
-    if args.of.json {
+    if args.common.json {
         let backups = pruning.backups.iter().map(|backup| {
             let BackupInfo { number, begun_at_ms, region, streams, events, is_complete, is_kept } = backup;
             json!({

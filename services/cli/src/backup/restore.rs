@@ -42,12 +42,12 @@ pub struct Args {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    whom: RegionArgs,
+    target: RegionArgs,
 }
 
 pub async fn run(args: Args) -> Outcome {
     let timeout = args.from.backups.timeout;
-    let client = args.whom.client(timeout)?;
+    let client = args.target.client(timeout)?;
     let store = args.from.backups.location()?;
     let selection = RestoreOptions {
         backup: args.backup,
@@ -72,7 +72,7 @@ pub async fn run(args: Args) -> Outcome {
         if *region == topology.region {
             regions.insert(region.clone(), client.clone());
         } else if !endpoints.is_empty() {
-            regions.insert(region.clone(), args.whom.anywhere.other_region(region, endpoints, timeout)?);
+            regions.insert(region.clone(), args.target.cluster.other_region(region, endpoints, timeout)?);
         }
     }
     let restored = meridian_backup::restore(&plan, &client, &regions, timeout, &progress_printer("restored"))

@@ -19,12 +19,12 @@ pub struct Args {
     #[arg(long)]
     against_cluster: bool,
     #[command(flatten)]
-    whom: RegionArgs,
+    target: RegionArgs,
 }
 
 pub async fn run(args: Args) -> Outcome {
     let timeout = args.from.backups.timeout;
-    let client = args.against_cluster.then(|| args.whom.client(timeout)).transpose()?;
+    let client = args.against_cluster.then(|| args.target.client(timeout)).transpose()?;
     let store = args.from.backups.location()?;
     let progress = progress_printer("verified");
     let verified = meridian_backup::verify(&store, args.backup, client.as_ref(), timeout, &progress)

@@ -203,8 +203,8 @@ mod tests {
         let mut end_offsets = EndOffsets::new(&cursor(7, &[(0, 10)]));
         let without_cursor = v1::Group { cursor: Default::default(), ..group(&cursor(7, &[]), [10, 0, 0]) };
         end_offsets.advance_to_group(&without_cursor);
-        assert!(!end_offsets.is_reached(), "another region has the group, and does not say how far it is");
+        assert!(!end_offsets.is_reached(), "another region has the group, and does not report its position");
         end_offsets.advance_to_group(&group(&cursor(9, &[]), [1, 0, 0]));
-        assert!(end_offsets.is_reached(), "the stream was deleted and made anew");
+        assert!(end_offsets.is_reached(), "the stream was deleted and recreated");
     }
 }

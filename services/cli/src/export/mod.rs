@@ -35,11 +35,11 @@ pub struct Args {
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_time)]
     timeout: Duration,
     #[command(flatten)]
-    whom: ClusterTarget,
+    target: ClusterTarget,
 }
 
 pub async fn run(args: Args) -> Outcome {
-    let admin = args.whom.client(Vec::new(), args.timeout)?.admin();
+    let admin = args.target.client(Vec::new(), args.timeout)?.admin();
     let is_selected = |tenant: &str| args.tenant.as_ref().is_none_or(|selected| selected.as_str() == tenant);
     let mut document = Document::default();
     let mut tenants = admin.list_tenants().await?;
@@ -63,7 +63,7 @@ pub async fn run(args: Args) -> Outcome {
             TenantName::new(tenant.name.as_str()).map_err(|error| Failure::input(error.to_string()))?;
         let admin = match &args.region {
             Some(region) => region_admin(&args, region, &tenant).await?,
-            None => args.whom.tenant_client(tenant.clone(), args.timeout)?.admin(),
+            None => args.target.tenant_client(tenant.clone(), args.timeout)?.admin(),
         };
         add_streams(&mut document, &tenant, &admin).await?;
         is_complete &=
@@ -118,7 +118,7 @@ pub async fn run(args: Args) -> Outcome {
 
 /// Returns an admin client for `tenant` in the named region.
 async fn region_admin(args: &Args, name: &str, tenant: &TenantName) -> Result<Admin, Failure> {
-    let regions = args.whom.tenant_regions(tenant.clone(), args.timeout).await?;
+    let regions = args.target.tenant_regions(tenant.clone(), args.timeout).await?;
     let names: Vec<&str> = regions.iter().map(|region| region.name.as_str()).collect();
     let unknown = suggest::unknown_region(name, &names);
     regions.into_iter().find(|region| region.name == name).map(|region| region.admin).ok_or(unknown)

@@ -34,7 +34,7 @@ pub struct List {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    asked: ConnectionArgs,
+    connection: ConnectionArgs,
 }
 
 /// A group in the command's output.
@@ -67,7 +67,7 @@ type GroupRows = BTreeMap<(String, String, String), GroupRow>;
 
 /// Lists all groups, or only work queues.
 pub async fn list(args: List, kind: GroupKind) -> Outcome {
-    let ConnectionArgs { timeout, target } = &args.asked;
+    let ConnectionArgs { timeout, target } = &args.connection;
     if let Some(stream) = &args.stream {
         // Check that the stream exists, since a mistyped name would also show no groups.
         let admin = target.any_region(*timeout)?.admin();

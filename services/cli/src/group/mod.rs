@@ -54,7 +54,7 @@ pub enum Command {
 #[derive(Debug, Args)]
 pub struct Create {
     #[command(flatten)]
-    which: GroupSelector,
+    selector: GroupSelector,
     #[arg(long, value_name = "POSITION", default_value = "start", value_parser = parse_from, allow_hyphen_values = true,
         help = format!("Start position: {POSITION_HELP}"))]
     from: StartFrom,
@@ -76,7 +76,7 @@ pub struct Create {
 #[derive(Debug, Args)]
 pub struct Describe {
     #[command(flatten)]
-    which: GroupSelector,
+    selector: GroupSelector,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -86,7 +86,7 @@ pub struct Describe {
 #[derive(Debug, Args)]
 pub struct Delete {
     #[command(flatten)]
-    which: GroupSelector,
+    selector: GroupSelector,
     /// Skip the confirmation prompt. Without a terminal, the command proceeds unless standard input is "no".
     #[arg(long, short)]
     yes: bool,
@@ -116,12 +116,12 @@ pub async fn run(command: Command) -> Outcome {
 }
 
 async fn create(args: Create) -> Outcome {
-    let admin = args.which.admin()?;
-    let GroupSelector { stream, group, .. } = &args.which;
+    let admin = args.selector.admin()?;
+    let GroupSelector { stream, group, .. } = &args.selector;
     let result = admin.create_group(stream, group, args.from, args.scope.map(GroupScope::from)).await;
     let (mut created, is_new) = suggest::for_stream(&admin, stream, result).await?;
     if args.deletion_protection {
-        args.which.protect_or_undo(&admin, GroupKind::Group, is_new).await?;
+        args.selector.protect_or_undo(&admin, GroupKind::Group, is_new).await?;
         created.deletion_protection = true;
     }
     if args.json {
@@ -141,10 +141,10 @@ async fn create(args: Create) -> Outcome {
 
 /// Runs `group describe` or `queue describe`.
 pub async fn describe(args: Describe, kind: GroupKind) -> Outcome {
-    let admin = args.which.admin()?;
-    let existing = args.which.fetch(&admin).await?;
+    let admin = args.selector.admin()?;
+    let existing = args.selector.fetch(&admin).await?;
     if kind == GroupKind::Queue {
-        args.which.check_kind(kind, &existing, "describe")?;
+        args.selector.check_kind(kind, &existing, "describe")?;
     }
     let view = GroupView::new(existing, &region_names(&admin).await?);
     if args.json {
@@ -157,8 +157,8 @@ pub async fn describe(args: Describe, kind: GroupKind) -> Outcome {
 
 /// Runs `group delete` or `queue delete`.
 pub async fn delete(args: Delete, kind: GroupKind) -> Outcome {
-    let admin = args.which.admin()?;
-    let GroupSelector { stream, group, .. } = &args.which;
+    let admin = args.selector.admin()?;
+    let GroupSelector { stream, group, .. } = &args.selector;
     // Deleting a stream also deletes its groups.
     let is_ignored = |error: &SdkError| {
         args.ignore_not_found
@@ -173,7 +173,7 @@ pub async fn delete(args: Delete, kind: GroupKind) -> Outcome {
         Err(error) if is_ignored(&error) => {}
         result => {
             let existing = suggest::for_group(&admin, stream, group, result).await?;
-            args.which.check_kind(kind, &existing, "delete")?;
+            args.selector.check_kind(kind, &existing, "delete")?;
             let consumers = if existing.queue.is_some() { "workers" } else { "members" };
             if should_prompt {
                 prompt::confirm(&format!(

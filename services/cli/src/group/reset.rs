@@ -16,7 +16,7 @@ use crate::consume::parse_from;
 #[derive(Debug, Args)]
 pub struct Reset {
     #[command(flatten)]
-    which: GroupSelector,
+    selector: GroupSelector,
     #[arg(long, value_name = "POSITION", value_parser = parse_from, allow_hyphen_values = true,
         help = format!("New position: {POSITION_HELP}"))]
     to: StartFrom,
@@ -46,9 +46,9 @@ struct ResetSummary {
 
 /// Moves a group or a queue to another position.
 pub async fn reset(args: Reset, kind: GroupKind) -> Outcome {
-    let admin = args.which.admin()?;
-    let GroupSelector { stream, group, .. } = &args.which;
-    args.which.check_kind(kind, &args.which.fetch(&admin).await?, "reset")?;
+    let admin = args.selector.admin()?;
+    let GroupSelector { stream, group, .. } = &args.selector;
+    args.selector.check_kind(kind, &args.selector.fetch(&admin).await?, "reset")?;
     let plan = admin.reset_group(stream, group, args.to, true).await;
     let plan = suggest::for_group(&admin, stream, group, plan).await?;
     if !args.dry_run {

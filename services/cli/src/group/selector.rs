@@ -27,7 +27,7 @@ pub struct GroupSelector {
     /// Name of the group.
     pub group: String,
     #[command(flatten)]
-    pub asked: ConnectionArgs,
+    pub connection: ConnectionArgs,
 }
 
 /// The kind of group that a command expects.
@@ -51,7 +51,7 @@ impl fmt::Display for GroupKind {
 impl GroupSelector {
     /// Returns a client for exactly one region, since each region has its own groups, queues and lag.
     pub fn client(&self) -> Result<Client, Failure> {
-        self.asked.target.region(self.asked.timeout)
+        self.connection.target.region(self.connection.timeout)
     }
 
     /// Returns an admin client for the selected region.
@@ -120,8 +120,8 @@ mod tests {
 
     #[test]
     fn rejects_wrong_group_kind() {
-        let asked = ConnectionArgs { timeout: Duration::ZERO, target: Target::default() };
-        let selector = GroupSelector { stream: "orders".into(), group: "billing".into(), asked };
+        let connection = ConnectionArgs { timeout: Duration::ZERO, target: Target::default() };
+        let selector = GroupSelector { stream: "orders".into(), group: "billing".into(), connection };
         let group = v1::Group::default();
         let queue = v1::Group { queue: Some(v1::QueueSettings::default()), ..v1::Group::default() };
         for (kind, matching, other, description, suggestion) in [

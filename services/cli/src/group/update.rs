@@ -11,7 +11,7 @@ use crate::scope::Scope;
 #[derive(Debug, Args)]
 pub struct Update {
     #[command(flatten)]
-    which: GroupSelector,
+    selector: GroupSelector,
     /// Pass `global` to convert this region's group into a global group, which all regions share. The group keeps its
     /// positions. A global group cannot become regional again.
     #[arg(long, value_enum, required_unless_present = "deletion_protection")]
@@ -23,9 +23,9 @@ pub struct Update {
 
 /// Changes the scope or the deletion protection of a group or a queue.
 pub async fn update(args: Update, kind: GroupKind) -> Outcome {
-    let admin = args.which.admin()?;
-    let GroupSelector { stream, group, .. } = &args.which;
-    args.which.check_kind(kind, &args.which.fetch(&admin).await?, "update")?;
+    let admin = args.selector.admin()?;
+    let GroupSelector { stream, group, .. } = &args.selector;
+    args.selector.check_kind(kind, &args.selector.fetch(&admin).await?, "update")?;
     if let Some(scope) = args.scope {
         let result = admin.set_group_scope(stream, group, scope.into()).await;
         if suggest::for_group(&admin, stream, group, result).await? {
@@ -34,6 +34,6 @@ pub async fn update(args: Update, kind: GroupKind) -> Outcome {
             eprintln!("{kind} {group} of stream {stream} already has this scope");
         }
     }
-    args.which.set_protection(&admin, kind, args.deletion_protection).await?;
+    args.selector.set_protection(&admin, kind, args.deletion_protection).await?;
     Ok(Exit::Ok)
 }

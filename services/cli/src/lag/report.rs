@@ -229,7 +229,7 @@ mod tests {
             "eu may have it from others"
         );
         let old = Link { known: None, ..inbound.clone() };
-        assert_eq!(figures(&old).1, Some(7), "version 0.1.0 does not say");
+        assert_eq!(figures(&old).1, Some(7), "version 0.1.0 does not report this");
         assert_eq!(figures(&Link { relay: "ap".into(), ..old.clone() }), unknown(7));
         assert_eq!(figures(&Link { state: link::State::Connecting.into(), ..old }), unknown(7));
 

@@ -515,7 +515,7 @@ mod tests {
         for part in ["x, line 3: ", "x, line 9: no JSON", "so far"] {
             assert!(both.message.contains(part), "{part}: {}", both.message);
         }
-        assert!(!both.message.contains("--skip"), "what is behind the failed one may be stored");
+        assert!(!both.message.contains("--skip"), "events after the failed one may be stored");
         for (events_before, is_skippable, advice) in [
             (8, true, "\nfix the input and resume with --skip 8, or skip this event with --skip 9"),
             (8, false, "\nfix the input and resume with --skip 8"),

@@ -65,9 +65,9 @@ fn reword_for_queues(command: clap::Command) -> clap::Command {
 #[derive(Debug, Args)]
 pub struct Create {
     #[command(flatten)]
-    which: GroupSelector,
+    selector: GroupSelector,
     #[command(flatten)]
-    wanted: QueueSettingsArgs,
+    settings: QueueSettingsArgs,
     #[arg(long, value_name = "POSITION", default_value = "start", value_parser = parse_from, allow_hyphen_values = true,
         help = format!("Start position of a new queue: {POSITION_HELP}"))]
     from: StartFrom,
@@ -86,9 +86,9 @@ pub struct Create {
 #[derive(Debug, Args)]
 pub struct Update {
     #[command(flatten)]
-    which: GroupSelector,
+    selector: GroupSelector,
     #[command(flatten)]
-    wanted: QueueSettingsArgs,
+    settings: QueueSettingsArgs,
     #[arg(long, value_enum, help = SCOPE_HELP)]
     scope: Option<Scope>,
     /// Prevent deletion of the queue and its stream over any protocol. Pass `=false` to turn protection off.
@@ -103,7 +103,7 @@ pub struct Update {
 #[derive(Debug, Args)]
 pub struct Redrive {
     #[command(flatten)]
-    which: GroupSelector,
+    selector: GroupSelector,
     /// Maximum number of events to retry. Default: all dead letters that have not been redriven yet.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     max: Option<u32>,
@@ -147,9 +147,9 @@ pub async fn run(command: Command) -> Outcome {
 }
 
 async fn create(args: Create) -> Outcome {
-    let admin = args.which.admin()?;
-    let GroupSelector { stream, group: queue, .. } = &args.which;
-    let requested = args.wanted.apply(QueueSettings::default());
+    let admin = args.selector.admin()?;
+    let GroupSelector { stream, group: queue, .. } = &args.selector;
+    let requested = args.settings.apply(QueueSettings::default());
     let result = admin.put_queue(stream, queue, requested, args.from).await;
     let (settings, created) = suggest::for_stream(&admin, stream, result).await?;
     if let Some(scope) = args.scope {
@@ -162,31 +162,31 @@ async fn create(args: Create) -> Outcome {
         suggest::for_group(&admin, stream, queue, result).await?;
     }
     if args.deletion_protection {
-        args.which.protect_or_undo(&admin, GroupKind::Queue, created).await?;
+        args.selector.protect_or_undo(&admin, GroupKind::Queue, created).await?;
     }
     let existing_message = "already exists and keeps its position. The queue now has these settings:";
     print(&QueueRow { stream, queue, created, settings: settings.into() }, existing_message, args.json)
 }
 
 async fn update(args: Update) -> Outcome {
-    let admin = args.which.admin()?;
-    let GroupSelector { stream, group: queue, .. } = &args.which;
-    let existing = args.which.fetch(&admin).await?;
-    args.which.check_kind(GroupKind::Queue, &existing, "update")?;
+    let admin = args.selector.admin()?;
+    let GroupSelector { stream, group: queue, .. } = &args.selector;
+    let existing = args.selector.fetch(&admin).await?;
+    args.selector.check_kind(GroupKind::Queue, &existing, "update")?;
     if let Some(scope) = args.scope {
         let result = admin.set_group_scope(stream, queue, scope.into()).await;
         if suggest::for_group(&admin, stream, queue, result).await? {
             eprintln!("queue {queue} of stream {stream} is now global");
         }
     }
-    args.which.set_protection(&admin, GroupKind::Queue, args.deletion_protection).await?;
+    args.selector.set_protection(&admin, GroupKind::Queue, args.deletion_protection).await?;
     let mut settings = existing.queue.unwrap_or_default();
     // Naming a dead-letter stream requires permission to publish to it, so omit the default name.
     if settings.dead_letters == format!("{stream}.{queue}.dead") {
         settings.dead_letters.clear();
     }
     // If the queue was deleted concurrently, this recreates it at the start of the stream.
-    let result = admin.put_queue(stream, queue, args.wanted.apply(settings), StartFrom::Start).await;
+    let result = admin.put_queue(stream, queue, args.settings.apply(settings), StartFrom::Start).await;
     let (settings, created) = suggest::for_stream(&admin, stream, result).await?;
     print(
         &QueueRow { stream, queue, created, settings: settings.into() },
@@ -210,8 +210,8 @@ fn print(row: &QueueRow<'_>, existing_message: &str, as_json: bool) -> Outcome {
 }
 
 async fn redrive(args: Redrive) -> Outcome {
-    let admin = args.which.admin()?;
-    let GroupSelector { stream, group: queue, .. } = &args.which;
+    let admin = args.selector.admin()?;
+    let GroupSelector { stream, group: queue, .. } = &args.selector;
     let result = admin.redrive(stream, queue, args.max.unwrap_or(0)).await;
     let RedriveResponse { redriven, gone } = suggest::for_group(&admin, stream, queue, result).await?;
     if args.json {
@@ -243,7 +243,7 @@ mod tests {
     use clap::{CommandFactory as _, Parser as _};
 
     use super::*;
-    use crate::commands::{Cli, Command as Top};
+    use crate::commands::{Cli, Command as CliCommand};
 
     #[test]
     fn describes_redrive_result() {
@@ -262,7 +262,7 @@ mod tests {
         ] {
             let line = format!("meridian queue {line} --endpoint a:1");
             let parsed = Cli::try_parse_from(line.split(' ')).unwrap().command;
-            assert!(matches!(parsed, Top::Queue(_)), "{line}");
+            assert!(matches!(parsed, CliCommand::Queue(_)), "{line}");
         }
         let mut root = Cli::command();
         root.build();

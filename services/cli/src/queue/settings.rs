@@ -69,12 +69,12 @@ mod tests {
     #[derive(Parser)]
     struct TestCli {
         #[command(flatten)]
-        wanted: QueueSettingsArgs,
+        settings: QueueSettingsArgs,
     }
 
     fn apply(line: &str, settings: QueueSettings) -> Result<QueueSettings, clap::Error> {
         let words = std::iter::once("x").chain(line.split_whitespace());
-        TestCli::try_parse_from(words).map(|line| line.wanted.apply(settings))
+        TestCli::try_parse_from(words).map(|line| line.settings.apply(settings))
     }
 
     fn sample_settings() -> QueueSettings {

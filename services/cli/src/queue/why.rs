@@ -23,7 +23,7 @@ const UNKNOWN_STATE_MESSAGE: &str = "the node returned an event state that this 
 #[derive(Debug, Args)]
 pub struct WhyArgs {
     #[command(flatten)]
-    which: GroupSelector,
+    selector: GroupSelector,
     /// Position of the event: PARTITION/REGION/OFFSET, such as 3/us/17, or a line of `consume --with-metadata` output.
     event: EventPosition,
     /// Print JSON.
@@ -67,8 +67,8 @@ struct EventStatus {
 }
 
 pub async fn run(args: WhyArgs) -> Outcome {
-    let admin = args.which.admin()?;
-    let GroupSelector { stream, group: queue, .. } = &args.which;
+    let admin = args.selector.admin()?;
+    let GroupSelector { stream, group: queue, .. } = &args.selector;
     let row = suggest::for_stream(&admin, stream, admin.get_stream(stream).await).await?;
     let regions = region_names(&admin).await?;
     let (lane, offset) = args.event.resolve(StreamId(row.id), &regions)?;

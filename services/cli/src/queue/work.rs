@@ -37,7 +37,7 @@ const ATTEMPT_ENV_VAR: &str = "MERIDIAN_TRY";
 #[derive(Debug, Args)]
 pub struct Work {
     #[command(flatten)]
-    which: GroupSelector,
+    selector: GroupSelector,
     /// Number of events to process concurrently.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=1000))]
     concurrency: u16,
@@ -94,9 +94,9 @@ fn check_program(name: &OsStr) -> Result<(), Failure> {
 
 pub async fn work(args: Work) -> Outcome {
     check_program(&args.command[0])?;
-    let client = args.which.client()?;
+    let client = args.selector.client()?;
     let admin = client.admin();
-    let GroupSelector { stream, group: queue, .. } = &args.which;
+    let GroupSelector { stream, group: queue, .. } = &args.selector;
     let stop = CancellationToken::new();
     let signals = Signals::cancel_on_signal(stop.clone())?;
     // With a limit, each worker leases one event at a time. A larger batch could exceed the limit and use up attempts.

@@ -515,7 +515,7 @@ mod tests {
         };
         let older = || with_voters(3, &[&[1, 2, 3]]);
         assert_eq!(voters(&[1, 2], &[older()]), [1, 2, 3]);
-        assert_eq!(voters(&[1], &[older()]), [1, 2, 3], "the catalog refuses it");
+        assert_eq!(voters(&[1], &[older()]), [1, 2, 3], "the catalog rejects it");
         // Node 4 has joined, but does not vote yet or has never been contacted.
         assert_eq!(voters(&[1, 2], &[older(), with_voters(4, &[&[1, 2, 3]])]), [1, 2, 3]);
         assert_eq!(voters(&[1, 2], &[with_voters(4, &[]), older()]), [1, 2, 3]);
@@ -543,7 +543,7 @@ mod tests {
         assert_eq!(
             voters(&[with_replica_sets(3, &[(1, intact), (2, intact)])]),
             [1, 2, 3, 4, 5],
-            "the catalog refuses it"
+            "the catalog rejects it"
         );
         let newer = [
             with_replica_sets(3, &[(1, intact), (1, broken)]),

@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tar_unpacks_it() {
+    fn tar_unpacks_archive() {
         let dir = tempfile::tempdir().unwrap();
         let texts = ["", "one\n", &"x".repeat(512), &"é".repeat(5_000)];
         let mut files: Vec<BundleFile> =
@@ -46,7 +46,7 @@ mod tests {
         std::fs::write(&archive, pack("bundle", &files, Timestamp(1_709_553_600_000)).unwrap()).unwrap();
         let unpacked = Command::new("tar").arg("-xzf").arg(&archive).arg("-C").arg(dir.path()).output();
         let Ok(unpacked) = unpacked else {
-            writeln!(io::stderr(), "SKIPPED: tar_unpacks_it: no program `tar`").ok();
+            writeln!(io::stderr(), "SKIPPED: tar_unpacks_archive: no program `tar`").ok();
             return;
         };
         assert!(unpacked.status.success() && unpacked.stderr.is_empty(), "{unpacked:?}");

@@ -108,7 +108,7 @@ mod tests {
         let failure = write_bundle(&file, "b", &files, Timestamp(1_000)).unwrap_err();
         assert!(failure.message.contains("already exists"), "{failure:?}");
         assert_eq!(fs::read_to_string(&file).unwrap(), "another's");
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "nothing is left beside it");
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "no other file is left behind");
         assert!(write_bundle(&dir.path().join("no/b.tar.gz"), "b", &files, Timestamp(1_000)).is_err());
     }
 }

@@ -1,10 +1,10 @@
 //! Runs the binary's client commands against a fake region, and checks their output and exit codes.
 // Long because each test runs one command as a user would type it, and all tests share the helpers below.
 
+mod confirmation;
 mod contexts;
 mod groups;
 mod overview;
-mod questions;
 mod queues;
 mod shells;
 #[path = "../../../sdk/rust/tests/sdk/support/mod.rs"]
@@ -225,7 +225,7 @@ fn skip_resumes_without_duplicates() {
     let server = FakeServer::start(13, 1);
     let dir = TempDir::new().unwrap();
     let broken = write_file(&dir, "broken.ndjson", "1\n\n2\n{\"a\":\n4\n5\n");
-    let fixed = write_file(&dir, "mended.ndjson", "1\n\n2\n3\n4\n5\n");
+    let fixed = write_file(&dir, "fixed.ndjson", "1\n\n2\n3\n4\n5\n");
     assert_eq!(exit_code(&run_against(&server, &["publish", "s", "--file", path_str(&broken)])), 2);
     let output = run_against(&server, &["publish", "s", "--file", path_str(&fixed), "--skip", "2"]);
     assert_eq!(exit_code(&output), 0, "{}", stderr(&output));

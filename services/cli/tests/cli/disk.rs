@@ -118,7 +118,7 @@ fn inspects_disk_without_modifying_it() {
     let (frame_offset, seq) = (frame["at"].as_u64().unwrap(), &frame["seq"]);
     let page = run_expecting(0, &["disk", "inspect", "--data", &node, "--file", "1"]).0;
     assert!(page.contains(&format!("{shard} frame {seq}, ")), "{page}");
-    assert!(before == snapshot(), "a look changes nothing");
+    assert!(before == snapshot(), "inspection changes nothing");
 
     for (args, expected) in [
         (["--data", &path_of("nowhere")], "nowhere does not exist"),

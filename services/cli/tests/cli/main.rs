@@ -2,6 +2,6 @@
 
 mod client_commands;
 mod disk;
-mod secure_world;
+mod secure_cluster;
 mod serve_and_dev;
 mod tutorial;

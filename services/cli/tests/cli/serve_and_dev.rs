@@ -175,7 +175,7 @@ fn killed_node_restarts_manually_or_with_respawn() {
     let third = dev.pid();
     assert!(is_running(third));
     dev.stop();
-    assert!(!is_running(third), "dev takes its nodes along");
+    assert!(!is_running(third), "the nodes stop with dev");
 }
 
 #[test]
@@ -185,7 +185,7 @@ fn dev_stops_cleanly_when_stdin_closes() {
     let node = dev.pid();
     drop(dev.process.stdin.take());
     assert!(dev.process.wait().unwrap().success(), "{}", dev.output());
-    assert!(!is_running(node), "dev takes its nodes along");
+    assert!(!is_running(node), "the nodes stop with dev");
 }
 
 #[test]

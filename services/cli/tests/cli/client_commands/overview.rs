@@ -90,10 +90,10 @@ fn run_top_in_terminal(key: u8, variables: &str) -> Option<(String, String, bool
 }
 
 #[test]
-fn top_leaves_the_terminal_as_it_was() {
+fn top_restores_terminal() {
     for (key, expected_code) in [(b'q', "0"), (3, "130")] {
         let Some((code, page, is_restored)) = run_top_in_terminal(key, "") else {
-            writeln!(std::io::stderr(), "SKIPPED: top_leaves_the_terminal_as_it_was: no program `script`")
+            writeln!(std::io::stderr(), "SKIPPED: top_restores_terminal: no program `script`")
                 .ok();
             return;
         };

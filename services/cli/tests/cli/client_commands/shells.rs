@@ -59,7 +59,7 @@ fn bash_completions(line: &str) -> Option<String> {
 }
 
 #[test]
-fn bash_completes_behind_colons_and_within_words_that_have_them() {
+fn bash_completes_words_with_colons() {
     let server = FakeServer::start(20, 1);
     let endpoint = server.endpoint();
     assert!(endpoint.starts_with("http://"), "{endpoint}");
@@ -71,7 +71,7 @@ fn bash_completes_behind_colons_and_within_words_that_have_them() {
         ("meridian auth can pub".to_owned(), "publish"),
     ] {
         let Some(actual) = bash_completions(&line) else {
-            writeln!(std::io::stderr(), "SKIPPED: bash_completes_behind_colons: there is no bash").unwrap();
+            writeln!(std::io::stderr(), "SKIPPED: bash_completes_words_with_colons: there is no bash").unwrap();
             return;
         };
         assert_eq!(actual, expected, "{line}");

@@ -112,15 +112,15 @@ fn two_members_share_stream_and_group_can_be_reset() {
 
     let plan = group("reset orders billing --to start --dry-run");
     assert_eq!(plan, "300 events would be redelivered, none skipped\n");
-    assert_eq!(lag_events(), 0, "it only said so");
+    assert_eq!(lag_events(), 0, "a dry run changes nothing");
     assert_eq!(json(&group("reset orders billing --to start --json"))["again"], 300);
     wait_until("all is to be done again", || lag_events() == 300);
     let lag = "meridian_group_lag_events{stream=\"orders\",group=\"billing\"} 300\n";
     let metrics = || user.run_ok(&format!("node show us-1 --metrics {cluster}"));
     wait_until("Prometheus hears of it", || metrics().contains(lag));
     let batch = format!("consume orders --group billing --until-caught-up {us}");
-    assert_eq!(user.run_ok(&batch).lines().count(), 300, "it handles all there is, and ends");
-    assert_eq!((lag_events(), user.run_ok(&batch).as_str()), (0, ""), "it committed that");
+    assert_eq!(user.run_ok(&batch).lines().count(), 300, "the member handles all events and exits");
+    assert_eq!((lag_events(), user.run_ok(&batch).as_str()), (0, ""), "the member committed its position");
     group("reset orders billing --to start");
     assert_eq!(json(&group("reset orders billing --to end --json"))["skipped"], 300);
 

@@ -105,10 +105,10 @@ fn run_with_store(user: &User, port: u16, key: &str, line: &str) -> Result<Strin
 }
 
 #[test]
-fn a_backup_goes_to_an_object_store_and_comes_back() {
+fn backup_round_trips_through_object_store() {
     let Some(weed) = seaweedfs_binary() else {
         let reason = "there is no SeaweedFS: run infra/object-store/fetch.sh";
-        writeln!(std::io::stderr(), "SKIPPED: a_backup_goes_to_an_object_store_and_comes_back: {reason}")
+        writeln!(std::io::stderr(), "SKIPPED: backup_round_trips_through_object_store: {reason}")
             .unwrap();
         return;
     };

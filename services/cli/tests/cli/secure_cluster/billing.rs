@@ -294,5 +294,5 @@ fn a_rate_card_is_checked_without_a_cluster() {
         stderr.contains("bad.toml: ") && stderr.contains("currency") && stderr.contains("nowhere.toml: "),
         "{stderr}"
     );
-    assert!(String::from_utf8_lossy(&output.stdout).starts_with("list.toml: "), "each file is looked at");
+    assert!(String::from_utf8_lossy(&output.stdout).starts_with("list.toml: "), "each file is checked");
 }

@@ -68,13 +68,13 @@ fn two_workers_share_queue_and_dead_letter_is_redriven() {
         json(&user.run_ok(&format!("consume orders.mails.dead --with-metadata --limit 1 {us}")));
     assert_eq!(dead_letter["value"], poison_event["value"]);
     let all = handled([&first, &second]);
-    assert_eq!((all.len(), all.iter().collect::<BTreeSet<_>>().len()), (99, 99), "none was done twice");
+    assert_eq!((all.len(), all.iter().collect::<BTreeSet<_>>().len()), (99, 99), "no event was processed twice");
 
     std::fs::write(user.0.path().join("handle.sh"), "cat\n").unwrap();
     assert_eq!(json(&queue("redrive orders mails --json"))["redriven"], 1);
     wait_until("it is done at last", || handled([&first, &second]).contains(&77));
     wait_until("and the queue knows it", || explain() == "completed: it will not be delivered again\n");
-    assert!(!first.stop().is_empty() && !second.stop().is_empty(), "both had a share");
+    assert!(!first.stop().is_empty() && !second.stop().is_empty(), "both workers processed events");
     assert_eq!(describe()["lag"]["events"], 0);
 
     let rows = json(&user.run_ok(&format!("group list orders --json {us}")));

@@ -97,7 +97,7 @@ fn incremental_backup_verifies_and_restores() {
     let verified = json(&user.run_ok(&verify));
     assert_eq!((&verified["whole"], &verified["same_in_cluster"]), (&true.into(), &520.into()));
 
-    // A principal that can only consume backs up the events, and is told what is missing.
+    // A principal that can only consume backs up the events, and the output lists what is missing.
     user.run_ok(&format!("grant create service:billing consumer cluster {cluster}"));
     user.run_ok(&format!("api-key create service:billing --file billing.key {cluster}"));
     let limited_backup =

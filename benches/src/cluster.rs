@@ -341,7 +341,7 @@ mod tests {
     async fn verify_ignores_events_removed_by_retention() {
         let dir = tempfile::tempdir().unwrap();
         let binary = meridian_chaos_live::binary::meridian().unwrap();
-        let (sites, data_dir) = (crate::site::loopback(Topology::TwoRegions), dir.path().join("world"));
+        let (sites, data_dir) = (crate::site::loopback(Topology::TwoRegions), dir.path().join("cluster"));
         let settings = "\n[storage]\nretention_check_every = \"100ms\"\n";
         let meridian = MeridianCluster::start_with(
             &binary,
@@ -374,7 +374,7 @@ mod tests {
     async fn secure_cluster_accepts_all_senders_and_rejects_missing_key() {
         let dir = tempfile::tempdir().unwrap();
         let binary = meridian_chaos_live::binary::meridian().unwrap();
-        let (sites, data_dir) = (crate::site::loopback(Topology::TwoRegions), dir.path().join("world"));
+        let (sites, data_dir) = (crate::site::loopback(Topology::TwoRegions), dir.path().join("cluster"));
         let meridian = MeridianCluster::start(&binary, Security::On, Topology::TwoRegions, &sites, data_dir)
             .await
             .unwrap();

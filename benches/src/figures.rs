@@ -100,8 +100,8 @@ impl FigureSet {
         let names = all.iter().copied().filter(is_selected).collect();
         let systems = systems.to_vec();
         let tools = tokio::task::spawn_blocking(move || Tools::fetch(&systems)).await??;
-        std::fs::create_dir_all(&dir).map_err(io(format!("make the folder {}", dir.display())))?;
-        let dir = dir.canonicalize().map_err(io("find the folder"))?;
+        std::fs::create_dir_all(&dir).map_err(io(format!("create the directory {}", dir.display())))?;
+        let dir = dir.canonicalize().map_err(io("find the directory"))?;
         let scale = Scale(scale);
         let timings = Timings {
             warm_up: scale.duration(3.0),

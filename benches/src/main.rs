@@ -55,52 +55,58 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Measures Meridian beside NATS JetStream and Kafka with MirrorMaker 2.
 ///
-/// Starts all servers itself, over loopback or in network namespaces, and ends them. Without options it takes some minutes
-/// and writes benches/RESULTS.md; with --full hours, row by row, and goes on where it was interrupted.
+/// Starts and stops all servers itself, on loopback or in network namespaces. Without options, it takes a few
+/// minutes and writes benches/RESULTS.md. With --full, it takes hours and resumes after an interruption.
 #[derive(Debug, Parser)]
 struct Args {
-    /// Every row, and longer.
+    /// Runs every row, with longer measurements.
     #[arg(long)]
     full: bool,
-    /// One short turn for a look, and not for keeping.
+    /// Runs one short turn as a smoke test, without updating RESULTS.md.
     #[arg(long, conflicts_with = "full")]
     quick: bool,
-    /// Only this row; again for more.
+    /// Runs only this row. Can be repeated.
     #[arg(long, value_name = "ROW")]
     only: Vec<String>,
-    /// Only this case of rows, by its name; again for more.
+    /// Runs only the cases with this name. Can be repeated.
     #[arg(long, value_name = "CASE")]
     case: Vec<String>,
-    /// Turns, if not as many as usual.
+    /// Overrides the number of turns (repetitions of each case).
     #[arg(long, value_name = "N")]
     turns: Option<usize>,
-    /// Where records are kept; what is in there of this commit is not measured again. A new file if not given, but with --full.
+    /// The records file. Cases that it already has for this commit are skipped. Defaults to a new file, or with
+    /// --full to `$MERIDIAN_BUILD/bench.jsonl`.
     #[arg(long, value_name = "FILE")]
     records: Option<PathBuf>,
-    /// Where the page goes; the records and the pictures go beside it.
+    /// The path of the report. Records and charts are written next to it.
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
-    /// An empty or new folder to measure in, on the disk that is meant; a new one in ./data if not given.
+    /// An empty or new data directory on the disk to measure. Defaults to a new directory in ./data.
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
-    /// What it costs to keep events for a time, beside what the disk can do, instead of the rows: turnover, settling, mirror, idle,
-    /// start. With a number below 1 in such a part of the sizes.
+    /// Runs the retention suite instead of the rows: turnover, settling, mirror, idle, start. Compares the cost
+    /// of retention with the raw disk.
+    /// PART below 1 scales the workload down by that factor.
     #[arg(long, value_name = "PART", num_args = 0..=1, default_missing_value = "1", conflicts_with_all = ["full", "quick", "case", "turns", "records"])]
     retention: Option<f64>,
-    /// What consumer groups cost, and how long one does without whom it has lost, instead of the rows: commits, rebalance, takeover, idle, busy. With
-    /// a number below 1 in such a part of the sizes.
+    /// Runs the consumer group suite instead of the rows: commits, rebalance, takeover, idle, busy. Measures
+    /// overhead and failover times.
+    /// PART below 1 scales the workload down by that factor.
     #[arg(long, value_name = "PART", num_args = 0..=1, default_missing_value = "1", conflicts_with_all = ["retention", "full", "quick", "case", "turns", "records"])]
     groups: Option<f64>,
-    /// What workers take from a work queue and acknowledge, beside what JetStream and Kafka have for it, instead of the rows: meridian, jetstream,
-    /// kafka. With a number below 1 in such a part of the sizes.
+    /// Runs the work queue suite instead of the rows: meridian, jetstream, kafka. Compares the rates at which
+    /// workers receive and acknowledge events.
+    /// PART below 1 scales the workload down by that factor.
     #[arg(long, value_name = "PART", num_args = 0..=1, default_missing_value = "1", conflicts_with_all = ["groups", "retention", "full", "quick", "case", "turns", "records"])]
     queues: Option<f64>,
-    /// Kafka's clients at one node's Kafka listener, beside one broker of Kafka, instead of the rows: connections, librdkafka, latency, tools. With a
-    /// number below 1 in such a part of the sizes.
+    /// Runs the Kafka listener suite instead of the rows: connections, librdkafka, latency, tools. Compares one
+    /// node with one Kafka broker, using Kafka clients.
+    /// PART below 1 scales the workload down by that factor.
     #[arg(long, value_name = "PART", num_args = 0..=1, default_missing_value = "1", conflicts_with_all = ["queues", "groups", "retention", "full", "quick", "case", "turns", "records"])]
     kafka: Option<f64>,
-    /// What metering and quotas cost, and how well quotas hold, instead of the rows: metering, neighbour, region, decision, rating. With a number
-    /// below 1 in such a part of the sizes.
+    /// Runs the billing suite instead of the rows: metering, neighbour, region, decision, rating. Measures the
+    /// overhead of metering and quotas, and the accuracy of quotas.
+    /// PART below 1 scales the workload down by that factor.
     #[arg(long, value_name = "PART", num_args = 0..=1, default_missing_value = "1", conflicts_with_all = ["kafka", "queues", "groups", "retention", "full", "quick", "case", "turns", "records"])]
     billing: Option<f64>,
     /// Lists the rows.
@@ -183,7 +189,7 @@ async fn async_main() -> ExitCode {
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
             eprintln!("error: {error}");
-            eprintln!("what the servers stored and said may be in {}", dir.display());
+            eprintln!("server data and logs may remain in {}", dir.display());
             ExitCode::FAILURE
         }
     }
@@ -231,7 +237,7 @@ async fn shutdown_signal() -> BenchError {
         _ = terminate.recv() => {}
         _ = tokio::signal::ctrl_c() => {}
     }
-    BenchError::other("told to end")
+    BenchError::other("interrupted by a signal")
 }
 
 #[cfg(test)]

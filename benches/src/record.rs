@@ -136,7 +136,7 @@ impl RecordFile {
 
     fn write_all(&self) -> Result<(), BenchError> {
         if let Some(dir) = self.path.parent() {
-            std::fs::create_dir_all(dir).map_err(io("make the folder of the records"))?;
+            std::fs::create_dir_all(dir).map_err(io("create the records directory"))?;
         }
         let lines: Vec<String> = self.records.iter().map(to_json_line).collect::<Result<_, _>>()?;
         let text: String = lines.into_iter().map(|line| line + "\n").collect();

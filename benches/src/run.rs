@@ -53,12 +53,12 @@ impl Plan {
         let Self { rows, timings, dir, records } = self;
         let systems: Vec<System> = rows.iter().flat_map(|row| &row.cases).map(|case| case.system).collect();
         let tools = tokio::task::spawn_blocking(move || Tools::fetch(&systems)).await??;
-        std::fs::create_dir_all(&dir).map_err(io(format!("make the folder {}", dir.display())))?;
-        if std::fs::read_dir(&dir).map_err(io("read the folder"))?.next().is_some() {
-            return Err(BenchError::other(format!("{} is not empty: name a new folder", dir.display())));
+        std::fs::create_dir_all(&dir).map_err(io(format!("create the directory {}", dir.display())))?;
+        if std::fs::read_dir(&dir).map_err(io("read the directory"))?.next().is_some() {
+            return Err(BenchError::other(format!("{} is not empty: name a new directory", dir.display())));
         }
         // Servers need absolute paths, because their working directory may differ.
-        let dir = dir.canonicalize().map_err(io("find the folder"))?;
+        let dir = dir.canonicalize().map_err(io("find the directory"))?;
         let machine = Machine::detect(&dir);
         let records_path = records.unwrap_or_else(|| dir.join("records.jsonl"));
         let mut records = RecordFile::open(&records_path)?;
@@ -130,7 +130,7 @@ impl RunResults {
         let path = report_path.with_extension("json");
         std::fs::write(&path, text + "\n").map_err(io(format!("write {}", path.display())))?;
         let subdir = report_path.with_file_name(results::CHART_DIR);
-        std::fs::create_dir_all(&subdir).map_err(io("make the folder of the pictures"))?;
+        std::fs::create_dir_all(&subdir).map_err(io("create the charts directory"))?;
         for chart in self.as_report().charts()? {
             let path = subdir.join(chart.name);
             std::fs::write(&path, chart.svg).map_err(io(format!("write {}", path.display())))?;

@@ -94,7 +94,7 @@ pub async fn wait_until_listening(
         let exit_status = server.try_wait().map_err(io("ask after a server"))?;
         if exit_status.is_some() || started.elapsed() > timeout {
             let output = std::fs::read_to_string(log).unwrap_or_default();
-            return Err(BenchError::other(format!("a server did not come up; it said:\n{output}")));
+            return Err(BenchError::other(format!("a server did not come up; output:\n{output}")));
         }
         sleep(POLL_INTERVAL).await;
     }

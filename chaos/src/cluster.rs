@@ -53,7 +53,7 @@ pub struct TestCluster {
     dev_process: Child,
     nodes: BTreeMap<String, Node>,
     region_names: Vec<String>,
-    /// Variables for nodes that have no entry in `environments`.
+    /// Variables for nodes that have no entry in `node_environments`.
     environment: Vec<(&'static str, PathBuf)>,
     node_environments: BTreeMap<String, Vec<(&'static str, PathBuf)>>,
     _lock: MutexGuard<'static, ()>,
@@ -364,7 +364,7 @@ impl TestCluster {
         // A thread that is in a write finishes the write before it stops.
         let pid = self.pid(name);
         wait_until(&format!("{name} stands still"), EXIT_TIMEOUT, || {
-            if signals::is_stopped(pid) { Ok(()) } else { Err(format!("a thread of {pid} goes on")) }
+            if signals::is_stopped(pid) { Ok(()) } else { Err(format!("a thread of {pid} is still running")) }
         });
     }
 

@@ -47,7 +47,7 @@ pub async fn measure(bench: &Bench<'_>) -> Result<Vec<Figure>, BenchError> {
 
     let started = Instant::now();
     meridian.first_node().kill().await?;
-    let elapsed = wait_until("the other region goes on", started, || {
+    let elapsed = wait_until("the other region takes over", started, || {
         standby_members.assigned_partitions() == PARTITIONS as usize
     })
     .await?;

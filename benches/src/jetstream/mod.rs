@@ -58,7 +58,7 @@ impl JetStream {
         sites: &[Site],
         dir: PathBuf,
     ) -> Result<Self, BenchError> {
-        std::fs::create_dir_all(&dir).map_err(io("make the folder of the servers"))?;
+        std::fs::create_dir_all(&dir).map_err(io("create the servers' directory"))?;
         let mut servers: Vec<Server> = Vec::new();
         for site in sites {
             let server = Server::start(binary, options, site, servers.first(), &dir).await?;

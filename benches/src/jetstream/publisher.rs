@@ -147,7 +147,7 @@ impl AckReceiver {
             Ack::Stored => {
                 let due = ack::parse_due(&reply.subject);
                 self.tracker.record_ack(
-                    due.ok_or_else(|| BenchError::other("an answer came that nobody asked for"))?,
+                    due.ok_or_else(|| BenchError::other("received an unexpected ack"))?,
                 );
                 self.acked += 1;
             }

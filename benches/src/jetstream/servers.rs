@@ -80,7 +80,7 @@ impl Server {
             kill(Pid::from_raw(pid), Signal::SIGTERM).map_err(|e| io("end a server")(e.into()))?;
         }
         let status = timeout(DEFAULT_TIMEOUT, self.process.wait()).await;
-        let status = status.map_err(|_| BenchError::other("nats-server does not end when told to"))?;
+        let status = status.map_err(|_| BenchError::other("nats-server did not stop on request"))?;
         status.map(drop).map_err(io("wait for nats-server"))
     }
 }

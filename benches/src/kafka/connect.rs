@@ -39,7 +39,7 @@ impl Connect {
             let exit_status = connect.server.child.try_wait().map_err(io("ask after Connect"))?;
             if exit_status.is_some() || started.elapsed() > JVM_TIMEOUT {
                 let output = connect.server.log_tail();
-                return Err(BenchError::other(format!("Connect did not come up; it said:\n{output}")));
+                return Err(BenchError::other(format!("Connect did not come up; output:\n{output}")));
             }
             sleep(POLL_INTERVAL * 10).await;
         }

@@ -66,8 +66,8 @@ impl Kafka {
         sites: &[Site],
         dir: PathBuf,
     ) -> Result<Self, BenchError> {
-        std::fs::create_dir_all(&dir).map_err(io("make Kafka's folder"))?;
-        let dir = dir.canonicalize().map_err(io("find Kafka's folder"))?;
+        std::fs::create_dir_all(&dir).map_err(io("create Kafka's directory"))?;
+        let dir = dir.canonicalize().map_err(io("find Kafka's directory"))?;
         let (name, text) = settings::LOG4J;
         std::fs::write(dir.join(name), text).map_err(io("write how Kafka logs"))?;
         let starting = sites.iter().map(|site| Cluster::start(site, options.flush, jars, &dir));
@@ -242,7 +242,7 @@ impl Kafka {
         for cluster in self.clusters {
             cluster.server.shutdown().await?;
         }
-        std::fs::remove_dir_all(&self.dir).map_err(io("remove Kafka's folder"))
+        std::fs::remove_dir_all(&self.dir).map_err(io("remove Kafka's directory"))
     }
 
     /// Returns the broker of `region`.

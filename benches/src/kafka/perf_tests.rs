@@ -78,10 +78,10 @@ impl PerfTests {
         let mut tool = Server { name: class, child, log };
         let exit = timeout(JVM_TIMEOUT, tool.child.wait()).await;
         let succeeded = matches!(exit, Ok(Ok(status)) if status.success());
-        let output = std::fs::read_to_string(&tool.log).map_err(io("read what Kafka's tool said"))?;
+        let output = std::fs::read_to_string(&tool.log).map_err(io("read the output of Kafka's tool"))?;
         rate(&output, events).filter(|_| succeeded).ok_or_else(|| {
             BenchError::other(format!(
-                "{class} did not handle {events} events at {broker}; it said:\n{}",
+                "{class} did not handle {events} events at {broker}; output:\n{}",
                 tool.log_tail()
             ))
         })

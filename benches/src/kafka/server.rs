@@ -62,7 +62,7 @@ impl Server {
         }
         let status = timeout(JVM_TIMEOUT, self.child.wait()).await;
         let timeout_error =
-            || BenchError::other(format!("{} does not end when told to:\n{}", self.name, self.log_tail()));
+            || BenchError::other(format!("{} did not stop on request:\n{}", self.name, self.log_tail()));
         status.map_err(|_| timeout_error())?.map_err(io("wait for a server"))?;
         Ok(())
     }

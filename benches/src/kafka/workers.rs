@@ -69,7 +69,7 @@ impl Workers {
         response.as_deref().and_then(|response| parse_elapsed(response, events)).ok_or_else(|| {
             let output = self.server.log_tail();
             BenchError::other(format!(
-                "Kafka's workers did not handle {events} events (they need a JDK); they said:\n{output}"
+                "Kafka's workers did not handle {events} events (they need a JDK); output:\n{output}"
             ))
         })
     }

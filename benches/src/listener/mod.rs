@@ -62,7 +62,7 @@ pub async fn measure(scale: f64, only: &[String], dir: PathBuf) -> Result<String
     }
     drop(listener);
     cluster.shutdown().await?;
-    std::fs::remove_dir(&dir).map_err(io("remove the servers' folder"))?;
+    std::fs::remove_dir(&dir).map_err(io("remove the servers' directory"))?;
     Ok(figures.finish())
 }
 

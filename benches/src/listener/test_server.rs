@@ -136,7 +136,7 @@ impl<'a> TestServer<'a> {
                 self.name
             )));
         }
-        let dir = File::open(self.dir).map_err(io("open the servers' folder"))?;
+        let dir = File::open(self.dir).map_err(io("open the servers' directory"))?;
         let synced = spawn_blocking(move || rustix::fs::syncfs(dir)).await?;
         synced.map_err(|error| io("write out the page cache")(error.into()))
     }

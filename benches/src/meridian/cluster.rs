@@ -267,7 +267,7 @@ impl MeridianCluster {
         for node in self.nodes {
             node.shutdown().await?;
         }
-        std::fs::remove_dir_all(&self.dir).map_err(io("remove the world's folder"))
+        std::fs::remove_dir_all(&self.dir).map_err(io("remove the cluster's directory"))
     }
 }
 

@@ -76,12 +76,12 @@ impl Node {
         all_specs: &[NodeSpec],
         dir: PathBuf,
     ) -> Result<Self, BenchError> {
-        std::fs::create_dir_all(&dir).map_err(io("make a node's folder"))?;
+        std::fs::create_dir_all(&dir).map_err(io("create a node's directory"))?;
         std::fs::write(dir.join("node.toml"), config(&spec, all_specs)).map_err(io("write a node.toml"))?;
         let mut format = command(binary, "format", &spec, &dir)?;
         if !format.status().await.map_err(io("format a node"))?.success() {
             return Err(BenchError::other(format!(
-                "a node cannot be formatted; it said:\n{}",
+                "a node cannot be formatted; output:\n{}",
                 read_logs(&dir)
             )));
         }
@@ -107,7 +107,7 @@ impl Node {
             let status = self.process.try_wait().map_err(io("ask after a node"))?;
             if status.is_some() || started.elapsed() > max_wait {
                 return Err(BenchError::other(format!(
-                    "a node did not come up; it said:\n{}",
+                    "a node did not come up; output:\n{}",
                     read_logs(&self.dir)
                 )));
             }
@@ -181,7 +181,7 @@ impl Node {
         self.signal(Signal::SIGTERM)?;
         let status = timeout(DEFAULT_TIMEOUT, self.process.wait()).await;
         status
-            .map_err(|_| BenchError::other("a node does not end when told to"))?
+            .map_err(|_| BenchError::other("a node did not stop on request"))?
             .map_err(io("wait for a node"))?;
         Ok(())
     }

@@ -52,7 +52,7 @@ pub async fn issue_certificates(
         if !output.status.success() {
             let stderr = String::from_utf8_lossy(&output.stderr);
             return Err(BenchError::other(format!(
-                "`meridian pki` makes no certificates; it said:\n{stderr}"
+                "`meridian pki` makes no certificates; output:\n{stderr}"
             )));
         }
     }

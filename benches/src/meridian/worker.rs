@@ -101,7 +101,7 @@ mod tests {
     async fn workers_receive_each_event_once() {
         let dir = tempfile::tempdir().unwrap();
         let binary = meridian_chaos_live::binary::meridian().unwrap();
-        let (topology, data_dir) = (Topology::SingleNode, dir.path().join("world"));
+        let (topology, data_dir) = (Topology::SingleNode, dir.path().join("cluster"));
         let cluster =
             MeridianCluster::start(&binary, Security::Off, topology, &site::loopback(topology), data_dir)
                 .await

@@ -190,8 +190,8 @@ impl VolumeFiles {
     /// `recycled` is the total number of recycled files, both reused and waiting.
     fn scan(dir: &Path, recycled: u64) -> Result<Self, BenchError> {
         let (mut last, mut waiting) = (0_u64, 0);
-        for entry in std::fs::read_dir(dir).map_err(io("read the volume's folder"))? {
-            let name = entry.map_err(io("read the volume's folder"))?.file_name();
+        for entry in std::fs::read_dir(dir).map_err(io("read the volume's directory"))? {
+            let name = entry.map_err(io("read the volume's directory"))?.file_name();
             let name = name.to_string_lossy();
             let number = name.strip_prefix("volume-").and_then(|name| name.strip_suffix(".rounds"));
             last = last.max(number.and_then(|number| u64::from_str_radix(number, 16).ok()).unwrap_or(0));

@@ -76,8 +76,8 @@ async fn start_cluster(bench: &Bench<'_>, scale: Scale) -> Result<MeridianCluste
 fn volume_bytes(data: &Path) -> Result<u64, BenchError> {
     use std::os::unix::fs::MetadataExt as _;
     let mut bytes = 0;
-    for entry in std::fs::read_dir(data.join("volume")).map_err(io("read the volume's folder"))? {
-        let entry = entry.map_err(io("read the volume's folder"))?;
+    for entry in std::fs::read_dir(data.join("volume")).map_err(io("read the volume's directory"))? {
+        let entry = entry.map_err(io("read the volume's directory"))?;
         // Skip a file that is deleted concurrently.
         if entry.file_name().to_string_lossy().ends_with(".rounds")
             && let Ok(metadata) = entry.metadata()

@@ -16,7 +16,7 @@ pub fn meridian() -> Result<PathBuf, ChaosError> {
     let current_exe = std::env::current_exe().context("this program's own path")?;
     // The executable is TARGET/PROFILE/NAME, or TARGET/PROFILE/deps/NAME-HASH for a test.
     let dir = current_exe.ancestors().skip(1).find(|dir| !dir.ends_with("deps"));
-    let dir = dir.ok_or_else(|| ChaosError::tool("this program lies in no build folder"))?;
+    let dir = dir.ok_or_else(|| ChaosError::tool("this executable is not in a build directory"))?;
     let binary = dir.join("meridian");
     if !binary.exists() {
         build(dir)?;

@@ -10,10 +10,10 @@ use meridian_chaos_live::runner::{RunLog, RunStatus, run_once, table};
 use meridian_chaos_live::scenario::{RunOptions, Scenario, all};
 use rand::RngExt as _;
 
-/// Faults of the network, the disk and the clock on real processes.
+/// Injects network, disk and clock faults into real node processes.
 #[derive(Debug, Parser)]
 #[command(version)]
-struct Arguments {
+struct Args {
     #[command(subcommand)]
     command: Command,
 }
@@ -22,30 +22,30 @@ struct Arguments {
 enum Command {
     /// Lists the scenarios.
     List,
-    /// Runs scenarios, all unless named.
+    /// Runs the named scenarios, or all of them by default.
     Run {
-        /// Names or their beginnings: `01`, `20-wan-down`.
+        /// Scenario names or prefixes, such as `01` or `20-wan-down`.
         names: Vec<String>,
-        /// Goes on where an earlier run was interrupted.
+        /// Resumes an interrupted run.
         #[arg(long)]
         resume: bool,
-        /// How often each is run.
+        /// The number of times to run each scenario.
         #[arg(long, default_value_t = 1)]
         times: u32,
-        /// Where chance comes from; a new one for each run unless set.
+        /// The random seed. Defaults to a new one for each run.
         #[arg(long)]
         seed: Option<u64>,
-        /// Fewer rounds.
+        /// Runs fewer rounds of each scenario.
         #[arg(long)]
         short: bool,
-        /// Where it is remembered what is done.
+        /// The file that records completed runs, for --resume.
         #[arg(long, default_value = "chaos-live.jsonl")]
         state: PathBuf,
     },
 }
 
 fn main() -> ExitCode {
-    match Arguments::parse().command {
+    match Args::parse().command {
         Command::List => {
             for scenario in all() {
                 print_line(&format!("{:<26} {}", scenario.name, scenario.guarantee));
@@ -72,7 +72,7 @@ fn select_scenarios(names: &[String]) -> Result<Vec<Scenario>, ChaosError> {
     if let Some(unknown) =
         names.iter().find(|name| !all.iter().any(|scenario| scenario.name.starts_with(*name)))
     {
-        return Err(ChaosError::tool(format!("there is no scenario {unknown}; `list` names them")));
+        return Err(ChaosError::tool(format!("unknown scenario {unknown}; see `list`")));
     }
     let is_selected =
         |scenario: &Scenario| names.is_empty() || names.iter().any(|name| scenario.name.starts_with(name));

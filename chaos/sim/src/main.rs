@@ -10,7 +10,7 @@ use meridian_sim::coverage::Coverage;
 use meridian_sim::{mutants, run};
 use meridian_types::mutant::Mutant;
 
-/// Simulates the cores of Meridian and checks the laws.
+/// Simulates Meridian's cores under faults and checks their invariants.
 #[derive(Parser)]
 struct Args {
     #[command(subcommand)]
@@ -19,47 +19,47 @@ struct Args {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Runs many histories.
+    /// Runs one history for each seed in a range.
     Run {
-        /// How many.
+        /// The number of seeds to run.
         #[arg(long, default_value_t = 1000)]
         seeds: u64,
         /// The first seed. Defaults to `MERIDIAN_SEED`, or else a random one.
         #[arg(long)]
         from: Option<u64>,
-        /// On how many threads; as many as there are cores.
+        /// The number of threads. Defaults to the number of CPUs.
         #[arg(long, default_value_t = cpu_count())]
         jobs: usize,
-        /// Stops after so many minutes.
+        /// Stops after this many minutes.
         #[arg(long)]
         minutes: Option<u64>,
-        /// With this fault in the cores.
+        /// Enables this mutant (a deliberate bug) in the cores.
         #[arg(long)]
         mutant: Option<String>,
     },
-    /// Runs one history again and shows what happened.
+    /// Replays one history and prints its result.
     Replay {
-        /// Which.
+        /// The seed of the history.
         seed: u64,
-        /// Every line of its trace.
+        /// Prints the full trace.
         #[arg(long)]
         trace: bool,
-        /// With this fault in the cores.
+        /// Enables this mutant (a deliberate bug) in the cores.
         #[arg(long)]
         mutant: Option<String>,
     },
-    /// Tries each fault of the cores until a checker catches it.
+    /// Runs each mutant until a checker catches it.
     Mutants {
-        /// At most so many seeds each.
+        /// The maximum number of seeds per mutant.
         #[arg(long, default_value_t = 2000)]
         seeds: u64,
         /// The first seed.
         #[arg(long, default_value_t = 0)]
         from: u64,
-        /// On how many threads; as many as there are cores.
+        /// The number of threads. Defaults to the number of CPUs.
         #[arg(long, default_value_t = cpu_count())]
         jobs: usize,
-        /// This one alone.
+        /// Runs only this mutant.
         #[arg(long)]
         only: Option<String>,
     },
@@ -124,7 +124,7 @@ fn run_seeds(seeds: u64, from: u64, jobs: usize, minutes: Option<u64>, mutant: O
         limit.is_none_or(|limit| started.elapsed() < limit)
     });
     let minutes = started.elapsed().as_secs_f64() / 60.0;
-    println!("what was met, over {histories} histories:");
+    println!("coverage over {histories} histories:");
     for (name, count) in coverage.iter() {
         println!("  {count:>12}  {name}");
     }
@@ -139,15 +139,15 @@ fn run_seeds(seeds: u64, from: u64, jobs: usize, minutes: Option<u64>, mutant: O
         simulated / 1_000_000,
     );
     if !short_seeds.is_empty() {
-        println!("too little happened in {} seeds: {short_seeds:?}", short_seeds.len());
+        println!("too little activity in {} seeds: {short_seeds:?}", short_seeds.len());
         return ExitCode::FAILURE;
     }
     if failed_seeds.is_empty() {
-        println!("no law was broken");
+        println!("no invariant was violated");
         return ExitCode::SUCCESS;
     }
     failed_seeds.sort_unstable();
-    println!("{} seeds broke a law: {failed_seeds:?}; see `replay SEED --trace`", failed_seeds.len());
+    println!("{} seeds violated an invariant: {failed_seeds:?}; see `replay SEED --trace`", failed_seeds.len());
     ExitCode::FAILURE
 }
 
@@ -164,7 +164,7 @@ fn replay(seed: u64, trace: bool, mutant: Option<Mutant>) -> ExitCode {
     println!("seed {seed}: {} events, trace {:032x}", outcome.events, outcome.hash);
     match outcome.violation {
         None => {
-            println!("no law was broken");
+            println!("no invariant was violated");
             ExitCode::SUCCESS
         }
         Some(violation) => {
@@ -194,6 +194,6 @@ fn run_mutants(seeds: u64, from: u64, jobs: usize, only: Option<Mutant>) -> Exit
             None => println!("| {mutant:?} | {invariant}: NOT CAUGHT | {tried} | – | {other_violations} |"),
         }
     }
-    println!("{caught_count} of {count} mutants were caught by the checker of the law that they break");
+    println!("{caught_count} of {count} mutants were caught by the expected checker");
     if caught_count == count { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

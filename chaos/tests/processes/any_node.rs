@@ -271,7 +271,7 @@ fn every_node_serves_all_lanes_during_moves_and_kills() {
     });
     let _ = wait_for_progress(
         &runtime,
-        "the subscription goes on as us-5 holds nothing",
+        "the subscription continues while us-5 holds nothing",
         &mut load,
         &drained_reader,
     );
@@ -283,10 +283,10 @@ fn every_node_serves_all_lanes_during_moves_and_kills() {
     // Kill a node that leads some of the shards that are read through other nodes.
     cluster.kill9("us-2");
     let kill_delay =
-        wait_for_progress(&runtime, "the subscription goes on without us-2", &mut load, &drained_reader);
+        wait_for_progress(&runtime, "the subscription continues without us-2", &mut load, &drained_reader);
     cluster.start_node("us-2");
     let rows = cluster.settled_shards("us");
-    let _ = wait_for_progress(&runtime, "the subscription goes on with us-2", &mut load, &drained_reader);
+    let _ = wait_for_progress(&runtime, "the subscription continues with us-2", &mut load, &drained_reader);
 
     // Move a shard's replica away from its leader.
     let id = |node: &str| cluster.id_of(node);
@@ -305,7 +305,7 @@ fn every_node_serves_all_lanes_during_moves_and_kills() {
     });
     let move_delay = wait_for_progress(
         &runtime,
-        "the subscription goes on as a leader has moved",
+        "the subscription continues after a leader change",
         &mut load,
         &drained_reader,
     );
@@ -370,7 +370,7 @@ fn reader_waits_for_unavailable_lane() {
     assert!(error.retry_after.is_some(), "{error}");
     let partial_count = wait_until("the reader has what is there", TIMEOUT, || {
         let progress = subscriber.progress();
-        assert_eq!(progress.caught_up, None, "it was told that this is all: {progress:?}");
+        assert_eq!(progress.caught_up, None, "the reader was wrongly reported as caught up: {progress:?}");
         if progress.events > 0 { Ok(progress.events) } else { Err(format!("{progress:?}")) }
     });
     // Wait longer than a caught-up mark would take to arrive.

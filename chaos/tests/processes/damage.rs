@@ -155,7 +155,7 @@ fn verify_locates_damage_and_another_region_repairs_it() {
     let output = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(
         output.contains("region eu") && output.contains("offset"),
-        "it is said for people too:\n{output}"
+        "missing from the human-readable output:\n{output}"
     );
     assert_eq!(wait_repaired(&cluster, "eu"), 2);
 

@@ -172,14 +172,14 @@ impl Fixture {
 
     /// Retries a publish until it succeeds.
     fn publish_with_retry(&mut self, stream: &'static str) {
-        wait_until("publishing goes on", TIMEOUT, || self.publish(stream).map_err(|error| error.to_string()));
+        wait_until("publishing resumes", TIMEOUT, || self.publish(stream).map_err(|error| error.to_string()));
     }
 
     /// Waits until publishing resumes, and prints how long that took.
     fn wait_for_resume(&mut self, reason: &str) {
         let started = Instant::now();
         self.publish_with_retry(STREAM);
-        print_line(&format!("full disk: publishing goes on after {:.1?}: {reason}", started.elapsed()));
+        print_line(&format!("full disk: publishing resumes after {:.1?}: {reason}", started.elapsed()));
     }
 
     /// Reads from offset 1 and asserts that every acknowledged event is at its offset, except for reported gaps.
@@ -254,7 +254,7 @@ fn full_disk_rejects_publishes_until_space_is_freed() {
     }
     fixture.disk.fill();
     fixture.publish_until_rejected();
-    assert_eq!(fixture.check_stored(STREAM), 1, "reading goes on");
+    assert_eq!(fixture.check_stored(STREAM), 1, "reads must still work");
     fixture.kill_and_start();
     assert_eq!(fixture.check_stored(STREAM), 1);
     fixture.disk.remove_filler();
@@ -303,6 +303,6 @@ fn drop_oldest_keeps_publishing_on_full_disk() {
     let first = fixture.check_stored(STREAM);
     assert!(fixture.metric(DROPPED_EARLY_METRIC) >= first && first > 1, "they are counted");
     let (first_offset, missing) = fixture.first_event_and_gap(STREAM);
-    assert!(first_offset >= first && missing == first_offset, "he is told of {missing} of {first_offset}");
+    assert!(first_offset >= first && missing == first_offset, "{missing} of {first_offset} events reported missing");
     assert_eq!(fixture.check_stored(ARCHIVE), 1, "what is kept for ever stays");
 }

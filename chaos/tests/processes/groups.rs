@@ -119,7 +119,7 @@ fn global_group_fails_over_and_old_region_becomes_standby() {
         if lost >= PARTITIONS as usize { Ok(()) } else { Err(format!("{lost} partitions are lost")) }
     });
     let count_handled_by = |region: &str| handled.events().iter().filter(|row| row.handler == region).count();
-    wait_until("eu goes on", TIMEOUT, || {
+    wait_until("eu takes over", TIMEOUT, || {
         if count_handled_by("eu") > 0 { Ok(()) } else { Err("nothing is handled".to_owned()) }
     });
 

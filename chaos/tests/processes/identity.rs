@@ -32,7 +32,7 @@ fn assert_contains_all(output: &str, parts: &[&str]) {
 /// Reads every file under a directory, except locks and logs.
 fn read_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut files = BTreeMap::new();
-    for entry in std::fs::read_dir(dir).expect("a folder") {
+    for entry in std::fs::read_dir(dir).expect("read the directory") {
         let path = entry.expect("an entry").path();
         if path.is_dir() {
             files.extend(read_files(&path));
@@ -99,14 +99,14 @@ fn rejects_wrong_settings_or_directory_without_writing() {
     for file in [wrong_dir_config, unknown_key_config] {
         std::fs::remove_file(file).expect("the file exists");
     }
-    assert!(read_files(cluster.node_dir("eu")) == before.1, "the other node's folder was written to");
+    assert!(read_files(cluster.node_dir("eu")) == before.1, "the other node's directory was written to");
     assert!(
         read_files(&cluster.node_dir("us").join("volume"))
             .into_iter()
             .eq(before.0.into_iter().filter(|(path, _)| path.to_string_lossy().contains("/volume/"))),
         "the volume was written to"
     );
-    let other_cluster_config = cluster.write_config_variant("us", "other-world.toml", |table| {
+    let other_cluster_config = cluster.write_config_variant("us", "other-cluster.toml", |table| {
         table["cluster"]["regions"][1]["shards"] = 4.into();
     });
     assert_contains_all(

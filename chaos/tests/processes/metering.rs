@@ -428,7 +428,7 @@ fn month_seals_on_time_despite_clock_years_ahead() {
     ahead.set_offset(offset).expect("a file");
     metered.wait_sealed("us", reference.now_ms() + 2000);
     assert!(metered.sealed_through("us").is_ok_and(|through| through < end_ms));
-    let rejection = metered.seal(month, false).expect_err("the month goes on");
+    let rejection = metered.seal(month, false).expect_err("the month has not ended");
     assert!(
         matches!(&rejection, SdkError::Refused(error) if error.reason == Reason::MonthOpen),
         "{rejection}"

@@ -227,7 +227,7 @@ fn publishing_resumes_after_leader_is_killed_or_paused() {
         before.name()
     ));
     let id = cluster.id_of(&second);
-    wait_until(&format!("{second} is heard again"), TIMEOUT, || {
+    wait_until(&format!("{second} is reachable again"), TIMEOUT, || {
         let rows = cluster.list_nodes("us");
         let live = rows.iter().any(|row| row.node == id && row.live == Some(true));
         if live && cluster.is_ready(&second) { Ok(()) } else { Err(format!("{rows:?}")) }

@@ -62,7 +62,7 @@ fn drain_and_remove(cluster: &TestCluster, name: &str) {
     for _ in 0..2 {
         let _ = cluster.cli(&["node", "remove", &id, "--region", "us"]).ok();
     }
-    assert_eq!(listed_node(cluster, node), None, "it is no node of the cluster any more");
+    assert_eq!(listed_node(cluster, node), None, "the node must no longer be listed");
 }
 
 #[test]
@@ -96,7 +96,7 @@ fn adds_and_replaces_nodes_under_load() {
     cluster.kill9("us-1");
     load.wait_for_ack(&runtime);
     cluster.launch("us-1");
-    wait_until("it is told and ends", TIMEOUT, || {
+    wait_until("the node is notified and exits", TIMEOUT, || {
         if cluster.has_exited("us-1") { Ok(()) } else { Err(cluster.log_tail("us-1")) }
     });
     let log = cluster.log_tail("us-1");
@@ -109,7 +109,7 @@ fn adds_and_replaces_nodes_under_load() {
     let _ = cluster.run_with_config(&["node", "add"], &fourth).ok();
     cluster.start_node(&fourth);
     let endpoint = cluster.endpoint(&fourth).to_owned();
-    wait_until("it is heard at its new address", TIMEOUT, || {
+    wait_until("the node is reachable at its new address", TIMEOUT, || {
         let row = listed_node(&cluster, to);
         let is_live = row.as_ref().is_some_and(|row| row.live == Some(true) && row.endpoint == endpoint);
         if is_live { Ok(()) } else { Err(format!("{row:?}")) }

@@ -50,7 +50,7 @@ fn group_cursor(group: &v1::Group) -> Cursor {
 
 #[test]
 fn partitioned_regions_both_consume_until_healed() {
-    let Some((cluster, runtime)) = start("groups of regions that are cut off", &two_regions()) else {
+    let Some((cluster, runtime)) = start("partitioned_regions_both_consume_until_healed", &two_regions()) else {
         return;
     };
     let new_client = |number, region| {
@@ -77,8 +77,8 @@ fn partitioned_regions_both_consume_until_healed() {
 
     cluster.relay.update_all(|profile| profile.up = false);
     let cut_at = Instant::now();
-    eu.wait_for("eu goes on", |group| group.active_region == "eu");
-    print_line(&format!("apart: eu goes on {:.1?} after it was cut off", cut_at.elapsed()));
+    eu.wait_for("eu takes over", |group| group.active_region == "eu");
+    print_line(&format!("apart: eu takes over {:.1?} after it was cut off", cut_at.elapsed()));
     let (us_events, eu_events) = publish("meanwhile");
     handled_in_us.wait_for_all(&us_events);
     handled_in_eu.wait_for_all(&eu_events);
@@ -111,7 +111,7 @@ fn partitioned_regions_both_consume_until_healed() {
 
 #[test]
 fn group_does_not_fail_over_while_third_region_relays() {
-    let Some((cluster, runtime)) = start("groups around a link that is cut", &ClusterSpec::default()) else {
+    let Some((cluster, runtime)) = start("group_does_not_fail_over_while_third_region_relays", &ClusterSpec::default()) else {
         return;
     };
     let new_client = |number, region| {
@@ -154,7 +154,7 @@ fn handle_job(job: &Job) -> impl Future<Output = Result<(), JobError>> + use<> {
 #[test]
 fn clock_jump_expires_no_session_lease_or_delay() {
     let plan = ClusterSpec { fake_clocks: true, ..two_regions() };
-    let Some((mut cluster, runtime)) = start("groups under a clock that jumps", &plan) else { return };
+    let Some((mut cluster, runtime)) = start("clock_jump_expires_no_session_lease_or_delay", &plan) else { return };
     let new_client = |name| GroupClient::connect(&runtime, cluster.endpoints(1), "us", (STREAM, name));
     let (group, queue) = (new_client("billing"), new_client("mails"));
     let (by_group, by_queue) = (HandledLog::default(), HandledLog::default());

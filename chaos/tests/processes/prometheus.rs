@@ -290,5 +290,5 @@ fn killed_region_raises_alert_until_restarted() {
     assert_eq!((&alert["labels"]["alertname"], &alert["labels"]["source"]), (&json!(ALERT), &json!("eu")));
 
     cluster.start_node("eu");
-    wait_until("eu is heard again", TIMEOUT, no_alerts);
+    wait_until("eu is reachable again", TIMEOUT, no_alerts);
 }

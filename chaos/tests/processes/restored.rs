@@ -271,7 +271,7 @@ fn run_restore_scenario(trigger: RestoreTrigger) {
 
     // A node whose disk was declared lost is rejected, along with its data.
     cluster.launch("us-1");
-    wait_until("it is told and ends", TIMEOUT, || {
+    wait_until("the node is notified and exits", TIMEOUT, || {
         if cluster.has_exited("us-1") { Ok(()) } else { Err(cluster.log_tail("us-1")) }
     });
     assert!(cluster.log_tail("us-1").contains("was permanently removed"), "{}", cluster.log_tail("us-1"));

@@ -122,14 +122,14 @@ fn stall_is_reported_and_skipped_and_late_commit_is_readable() {
     }
     let kafka = kafka_address(&cluster, "eu");
     assert_eq!(committed_view(&kafka, "us.orders"), (0, 0));
-    wait_until("a worker is told", TIMEOUT, || check_worker_sees_stall(&cluster));
-    wait_until("a Kafka consumer is told", TIMEOUT, || match fetch_error(&kafka, "us.orders", 0) {
+    wait_until("a worker sees the stall", TIMEOUT, || check_worker_sees_stall(&cluster));
+    wait_until("a Kafka consumer sees the stall", TIMEOUT, || match fetch_error(&kafka, "us.orders", 0) {
         UNKNOWN_SERVER_ERROR => Ok(()),
         code => Err(format!("error {code}")),
     });
-    assert_eq!(fetch_error(&kafka, "us.orders", 0), 0, "it is told once");
+    assert_eq!(fetch_error(&kafka, "us.orders", 0), 0, "the stall is reported only once");
     cluster.publish("eu", OTHER_STREAM, &PLAIN_EVENTS.map(str::to_owned), &["--text"]);
-    let backups = tempfile::tempdir().expect("a folder");
+    let backups = tempfile::tempdir().expect("create a temporary directory");
     let backup_dir = backups.path().to_str().expect("UTF-8");
     let backup = ["backup", "create", backup_dir, "--region", "eu", "--json"];
     let partial = cluster.cli(&backup);

@@ -47,7 +47,7 @@ fn unpack(archive: &Path, target_dir: &Path) {
 /// Configures every node to check retention frequently and free space immediately.
 fn enable_fast_retention(cluster_dir: &Path) {
     let files = std::fs::read_dir(cluster_dir)
-        .expect("a folder")
+        .expect("read the directory")
         .flatten()
         .map(|entry| entry.path().join("node.toml"));
     for file in files.filter(|file| file.exists()) {
@@ -260,7 +260,7 @@ fn check_events_and_continue(cluster: &mut TestCluster) -> String {
         assert!(consume(cluster, "eu", stream, "start") == *stored, "other events are read in {stream}");
         let mut rest = consume(cluster, "ap", stream, read_recorded(format!("{stream}.cursor")).trim());
         rest.append(&mut events(&read_recorded(format!("{stream}.first"))));
-        assert!(rest == *stored, "a cursor of the release goes on elsewhere in {stream}");
+        assert!(rest == *stored, "a cursor of the release resumes at another position in {stream}");
     }
     let _ = cluster.cli(&["stream", "get", "gone"]).failed_with(&["STREAM_NOT_FOUND"]);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");

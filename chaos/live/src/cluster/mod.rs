@@ -70,7 +70,7 @@ impl LiveCluster {
         let lock = HostLock::acquire()?;
         let namespaces = Namespaces::create(&lock, &plan.total_per_region())?;
         let relay = Relay::start(&namespaces, plan.seed, |_, _| LinkProfile::with_delay(plan.wan_delay))?;
-        let dir = tempfile::Builder::new().prefix(DIR_PREFIX).tempdir().context("a folder")?;
+        let dir = tempfile::Builder::new().prefix(DIR_PREFIX).tempdir().context("create a temporary directory")?;
         let binary = binary::pin_binary(dir.path())?;
         let configs = config::node_configs(plan)?;
         let mut nodes = Vec::new();
@@ -109,7 +109,7 @@ impl LiveCluster {
     /// Fails if the temporary directory cannot be read.
     pub(crate) fn remove_leftovers() -> Result<(), ChaosError> {
         for entry in
-            std::fs::read_dir(std::env::temp_dir()).context("the folder for temporary files")?.flatten()
+            std::fs::read_dir(std::env::temp_dir()).context("read the temporary directory")?.flatten()
         {
             let is_ours = entry.file_name().to_string_lossy().starts_with(DIR_PREFIX);
             let has_data = || {

@@ -9,7 +9,7 @@ pub(super) fn check(evidence: &Evidence) -> Vec<String> {
             let gap = rows.iter().zip(0..).find(|(row, expected)| row.offset != *expected);
             if let Some((row, expected)) = gap {
                 violations.push(format!(
-                    "hole: {lane} in {region} goes on at {} where {expected} should come",
+                    "hole: {lane} in {region} continues at {}, expected {expected}",
                     row.offset
                 ));
             }

@@ -30,7 +30,7 @@ pub(super) fn check(evidence: &Evidence) -> (Vec<String>, u64) {
                     let reported = ends.get(lane).copied().unwrap_or_default();
                     if reported < *end {
                         violations.push(format!(
-                            "stale: {node} said at {:.3} s that {lane} ends at {reported}, and {} was acknowledged before it was asked",
+                            "stale: {node} reported at {:.3} s that {lane} ends at {reported}, and {} was acknowledged before the request",
                             entry.at as f64 / 1e6,
                             end - 1
                         ));

@@ -71,7 +71,7 @@ fn detects_duplicate_unknown_event_gap_and_time_reversal() {
     assert_eq!(duplicate.doubled, 1);
     assert_violation(&duplicate, "order: us/0/1 at 4");
     assert_violation(&verdict_with(|_, rows| rows.push(row(4, 9))), "never published");
-    assert_violation(&verdict_with(|_, rows| rows.push(row(5, 9))), "goes on at 5 where 4");
+    assert_violation(&verdict_with(|_, rows| rows.push(row(5, 9))), "continues at 5, expected 4");
     assert_violation(&verdict_with(|_, rows| rows[2].hlc = 7), "time: ");
 }
 
@@ -135,7 +135,7 @@ fn detects_stale_read() {
     };
     // Entries repeat as publish, ack and delivery, so index 4 is the second ack.
     let stale = read_verdict(5, "us-1", 1, 1);
-    assert_violation(&stale, "us-1 said at 0.004 s that 0@r1.1 ends at 1, and 1 was acknowledged");
+    assert_violation(&stale, "us-1 reported at 0.004 s that 0@r1.1 ends at 1, and 1 was acknowledged");
     for valid in [
         read_verdict(5, "us-1", 1, 2),
         read_verdict(4, "us-1", 1, 1),
@@ -199,5 +199,5 @@ fn detects_ack_from_ended_incarnation() {
         })
     };
     assert_violation(&acked(false), "after that was over");
-    assert_eq!(acked(true).breaches, [""; 0], "a retry is told where it is");
+    assert_eq!(acked(true).breaches, [""; 0], "a retry is acked with the original position");
 }

@@ -251,7 +251,7 @@ impl Harness {
         evidence.entries = self.recorder.entries()?;
         let (mut verdict, consumed) = (evidence.evaluate(), evidence.consumed_count());
         if verdict.reads == 0 {
-            verdict.breaches.push("no node ever said where the stream ends".to_owned());
+            verdict.breaches.push("no node ever reported the end of the stream".to_owned());
         }
         if consumed < events {
             verdict.breaches.push(format!("consumers were given {consumed} of {events} events"));

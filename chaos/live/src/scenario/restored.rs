@@ -299,7 +299,7 @@ fn check_old_disks_rejected(harness: &mut Harness, nodes: &[usize]) -> Result<()
         let (name, output) = (harness.node_name(*index), harness.cluster.node(*index).log_tail());
         if harness.cluster.node_mut(*index).is_running() || !output.contains("was permanently removed") {
             return Err(ChaosError::violation(format!(
-                "{name} was given up, and goes on or does not say why:\n{output}"
+                "{name} was abandoned, but is still running or gave no reason:\n{output}"
             )));
         }
         let data = harness.cluster.node(*index).data_dir();

@@ -32,7 +32,7 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             }
             if let Err(error) = exited {
                 harness.log_step(format!(
-                    "it goes on after a sync of {pattern} failed:\n{}",
+                    "the node is still running after a sync of {pattern} failed:\n{}",
                     harness.cluster.node(victim).log_tail()
                 ));
                 return Err(error);

@@ -45,7 +45,7 @@ struct StopSignal {
 
 impl std::fmt::Debug for StopSignal {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Stop").field("asked", &self.requested).finish_non_exhaustive()
+        f.debug_struct("StopSignal").field("requested", &self.requested).finish_non_exhaustive()
     }
 }
 
@@ -58,7 +58,7 @@ struct RegionEndpoint {
 
 impl std::fmt::Debug for RegionEndpoint {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("End").finish_non_exhaustive()
+        f.debug_struct("RegionEndpoint").finish_non_exhaustive()
     }
 }
 

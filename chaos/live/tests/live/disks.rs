@@ -28,7 +28,7 @@ fn sync_dir(path: &Path) {
 
 #[test]
 fn power_loss_keeps_only_synced_data() {
-    let Some((_lock, dir, disk)) = mount_power_fs("power loss") else { return };
+    let Some((_lock, dir, disk)) = mount_power_fs("power_loss_keeps_only_synced_data") else { return };
     let (path, backing) = (disk.path().join("file"), dir.path().join("backing/file"));
     let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&path).unwrap();
     sync_dir(disk.path());
@@ -62,7 +62,7 @@ fn power_loss_keeps_only_synced_data() {
 
 #[test]
 fn names_are_durable_only_after_directory_sync() {
-    let Some((_lock, _dir, disk)) = mount_power_fs("names") else { return };
+    let Some((_lock, _dir, disk)) = mount_power_fs("names_are_durable_only_after_directory_sync") else { return };
     let path_of = |name: &str| disk.path().join(name);
     fs::create_dir(path_of("d")).unwrap();
     sync_dir(disk.path());
@@ -89,7 +89,7 @@ fn names_are_durable_only_after_directory_sync() {
 
 #[test]
 fn syncs_can_fail_slow_down_and_block() {
-    let Some((_lock, _dir, disk)) = mount_power_fs("syncs") else { return };
+    let Some((_lock, _dir, disk)) = mount_power_fs("syncs_can_fail_slow_down_and_block") else { return };
     let path = disk.path().join("volume-1");
     let file = File::create(&path).unwrap();
     sync_dir(disk.path());
@@ -118,7 +118,7 @@ fn syncs_can_fail_slow_down_and_block() {
         std::thread::sleep(Duration::from_millis(5));
     }
     assert_eq!(disk.blocked_syncs(), 1);
-    assert_eq!(fs::metadata(&path).unwrap().len(), 8197, "everything else goes on");
+    assert_eq!(fs::metadata(&path).unwrap().len(), 8197, "other operations still work");
     disk.release_syncs(ReleaseMode::Abandon);
     blocked.join().unwrap().unwrap();
     drop(file);
@@ -129,10 +129,10 @@ fn syncs_can_fail_slow_down_and_block() {
 
 #[test]
 fn small_disk_fills_and_frees() {
-    let Some(_lock) = or_skip("small disk", HostLock::acquire()) else { return };
+    let Some(_lock) = or_skip("small_disk_fills_and_frees", HostLock::acquire()) else { return };
     let dir = tempfile::tempdir().unwrap();
     let result = SmallDisk::create(dir.path(), &dir.path().join("mount"), 32);
-    let Some(disk) = or_skip("small disk", result) else { return };
+    let Some(disk) = or_skip("small_disk_fills_and_frees", result) else { return };
     disk.fill(1 << 20).unwrap();
     let error = fs::write(disk.path().join("more"), vec![1; 4 << 20]).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::StorageFull);

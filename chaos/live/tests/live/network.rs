@@ -88,8 +88,8 @@ fn start_network() -> Result<(HostLock, Namespaces, Relay), ChaosError> {
 }
 
 #[test]
-fn the_wan_is_as_slow_as_it_was_told() {
-    let Some((_lock, _namespaces, relay)) = or_skip("network", start_network()) else { return };
+fn wan_matches_its_profile() {
+    let Some((_lock, _namespaces, relay)) = or_skip("wan_matches_its_profile", start_network()) else { return };
     let server = echo(B, 2);
     let to = address(B, 2);
     let local_rtt = median({
@@ -121,7 +121,7 @@ fn the_wan_is_as_slow_as_it_was_told() {
     let slow = throughput(A, B, 2, Duration::from_secs(3));
     assert!((7.0e6..10.1e6).contains(&slow), "10 Mbit/s give {slow:.0}");
     print_line(&format!(
-        "network: round trip near {local_rtt:.1?}, far {wan_rtt:.1?} (40 ms asked), {received} of 1000 at loss 0.3, \
+        "network: round trip near {local_rtt:.1?}, far {wan_rtt:.1?} (40 ms configured), {received} of 1000 at loss 0.3, \
          {:.0} Mbit/s unbounded, {:.1} of 10 Mbit/s",
         fast / 1e6,
         slow / 1e6
@@ -130,7 +130,7 @@ fn the_wan_is_as_slow_as_it_was_told() {
 
 #[test]
 fn partition_is_one_way_and_heals() {
-    let Some((_lock, _namespaces, relay)) = or_skip("cuts", start_network()) else { return };
+    let Some((_lock, _namespaces, relay)) = or_skip("partition_is_one_way_and_heals", start_network()) else { return };
     let mut firewall = Firewall::default();
     let is_delivered = |from: NetHost, region: u8, to: NetHost, to_region: u8| {
         let server = in_namespace(to, || Ok(UdpSocket::bind(address(to, to_region))?)).unwrap();
@@ -140,7 +140,7 @@ fn partition_is_one_way_and_heals() {
         server.recv(&mut [0; 8]).is_ok()
     };
     let result = firewall.block(NetHost::node_address(1, 1), B, BlockMode::Drop);
-    if or_skip("cuts", result).is_none() {
+    if or_skip("partition_is_one_way_and_heals", result).is_none() {
         return;
     }
     assert!(!is_delivered(A, 1, B, 2), "cut");
@@ -158,7 +158,7 @@ fn partition_is_one_way_and_heals() {
     let connect_result = in_namespace(A, || Ok(TcpStream::connect(address(B, 2)).map(drop)));
     let connect_result = connect_result.unwrap().unwrap_err().kind();
     assert_eq!(connect_result, ErrorKind::ConnectionRefused);
-    assert!(started.elapsed() < Duration::from_secs(1), "a reset is heard at once");
+    assert!(started.elapsed() < Duration::from_secs(1), "a reset must arrive immediately");
     let _ = established.write_all(b"x");
     assert_eq!(
         established.read(&mut [0; 1]).unwrap_err().kind(),

@@ -102,7 +102,7 @@ fn detects_disk_that_ignores_syncs() {
         ),
         Err(ChaosError::Violation(message)) => format!("refused: {message}"),
         Err(error) => {
-            or_skip::<()>("a disk that lies", Err(error));
+            or_skip::<()>("detects_disk_that_ignores_syncs", Err(error));
             return;
         }
     };

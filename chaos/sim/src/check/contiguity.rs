@@ -44,7 +44,7 @@ impl ContiguityChecker {
         let lane = header.lane();
         let next = self.lanes.entry(lane).or_default();
         if header.base_offset != *next {
-            return Err(format!("lane {lane} goes on at {} after {next}", header.base_offset));
+            return Err(format!("lane {lane} continues at {} after {next}", header.base_offset));
         }
         *next = header.next_offset();
         let view =

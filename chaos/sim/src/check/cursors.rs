@@ -37,7 +37,7 @@ impl Cursors {
             // Consumers stop at batch boundaries, but a gap reported by another node may end inside a batch.
             if header.lane() != lane || !(header.base_offset..header.next_offset()).contains(&*next) {
                 return Err(format!(
-                    "consumer {consumer} asked {lane} from {next}, and was given {} of {}",
+                    "consumer {consumer} requested {lane} from {next}, but received {} of {}",
                     header.base_offset,
                     header.lane()
                 ));

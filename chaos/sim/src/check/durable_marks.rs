@@ -29,7 +29,7 @@ impl DurableMarks {
             return Ok(());
         }
         Err(format!(
-            "node {} shows shard {} as durable in region {} up to {} under {:?}, and was told {} under {:?}",
+            "node {} shows shard {} as durable in region {} up to {} under {:?}, but received {} under {:?}",
             key.0, key.2, key.3, reported.seq, reported.hosting, newest.1, newest.0
         ))
     }

@@ -68,7 +68,7 @@ pub fn check_unknown_producer(
         {
             let Producer { id, epoch, sequence } = producer;
             return Err(format!(
-                "producer {id} in epoch {epoch} is not known by sequence {}, and frame {} of shard {shard} has it: sent anew it is a twin",
+                "producer {id} in epoch {epoch} is not known by sequence {}, and frame {} of shard {shard} has it: a resend would be a duplicate",
                 sequence.get(),
                 frame.header.seq
             ));

@@ -1,4 +1,4 @@
-//! The order of a replica's marks, in the words of docs/internals/invariants.md:
+//! Checks the order of a replica's marks, as defined in docs/internals/invariants.md:
 //!
 //! ```text
 //! trimmed ≤ checkpointed ≤ applied ≤ min(committed, flushed)        max(committed, flushed) ≤ appended (leader)

@@ -46,7 +46,7 @@ impl RowChecker {
             let is_rewritten_later = has_dropped && !later.is_empty() && is_earlier;
             if actual != last.map(|(_, value)| value) && !is_rewritten_later {
                 return Err(format!(
-                    "{holder} has shard {shard} up to {through} and {actual:?} under {key:?}, where its log said {last:?}"
+                    "{holder} has shard {shard} up to {through} and {actual:?} under {key:?}, but its log has {last:?}"
                 ));
             }
         }

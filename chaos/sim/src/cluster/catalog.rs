@@ -82,7 +82,7 @@ impl SimCluster {
         node.catalog_applied = end;
         let (origin, region) = (node.origin, node.region);
         if self.catalog_origin(id) != Some(origin) {
-            self.coverage.hit("process: begins anew, for its region is restored");
+            self.coverage.hit("process: restarts after a region restore");
             return restore::restart_in_new_incarnation(self, id);
         }
         let shards = self.hosted_shards(id);

@@ -347,7 +347,7 @@ impl SimCluster {
 
     /// Starts a new producer epoch and rebuilds the pending batches for it.
     fn reset_sequences(&mut self, client_index: usize) {
-        self.coverage.hit("operation: a producer begins anew, for its region has lost what it wrote");
+        self.coverage.hit("operation: a producer restarts after its region lost its writes");
         let clients = &mut self.clients;
         let client = &mut clients.producers[client_index];
         client.sequence_errors = 0;
@@ -430,7 +430,7 @@ impl SimCluster {
         let lane_start = process.reader.lane(lane).ok().flatten().map_or(cursor, |state| state.start);
         let first = frames.first().map_or(lane_start, |frame| frame.header.base_offset);
         if first > cursor && !mutant::is(Mutant::GapNotTold) {
-            self.coverage.hit("operation: a consumer is told what is not kept");
+            self.coverage.hit("operation: a consumer is notified of a gap");
             self.checkers.cursors.skip_gap(consumer, lane, first);
             let result = self.checkers.retention.check_gap("a consumer", lane, cursor, first);
             self.record_result(Invariant::Retention, result);

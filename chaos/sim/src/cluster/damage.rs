@@ -24,77 +24,77 @@ struct RoundLocation {
 }
 
 /// Flips bits on a disk in `region`, usually after crashing its process. Returns false if no disk could be damaged.
-pub(super) fn flip_bits(world: &mut SimCluster, region: usize) -> bool {
-    clear_repaired_nodes(world);
+pub(super) fn flip_bits(cluster: &mut SimCluster, region: usize) -> bool {
+    clear_repaired_nodes(cluster);
     // After a region loss, another region may hold the only replica. Damaging it would be a double fault.
-    if world.current_groups.len() < world.groups.len() || !world.lost_regions.is_empty() {
+    if cluster.current_groups.len() < cluster.groups.len() || !cluster.lost_regions.is_empty() {
         return false;
     }
-    let ids: Vec<NodeId> = world.nodes.values().filter(|node| node.is_up()).map(|node| node.id).collect();
+    let ids: Vec<NodeId> = cluster.nodes.values().filter(|node| node.is_up()).map(|node| node.id).collect();
     let region_nodes: Vec<NodeId> =
         ids.into_iter().filter(|id| SimCluster::region_of(*id) == region).collect();
-    let Some(id) = world.pick(&region_nodes) else { return false };
-    let can_damage_all = may_damage(world, id, |_| true);
+    let Some(id) = cluster.pick(&region_nodes) else { return false };
+    let can_damage_all = may_damage(cluster, id, |_| true);
     let damageable_shards: BTreeSet<ShardId> =
-        world.shards().into_iter().filter(|shard| may_damage(world, id, |other| other == *shard)).collect();
+        cluster.shards().into_iter().filter(|shard| may_damage(cluster, id, |other| other == *shard)).collect();
     if !can_damage_all && damageable_shards.is_empty() {
         return false;
     }
-    if world.chance(80) {
-        let power_loss = world.chance(50);
-        world.crash(id, power_loss);
+    if cluster.chance(80) {
+        let power_loss = cluster.chance(50);
+        cluster.crash(id, power_loss);
     }
-    let flips = world.rng.random_range(1..4);
-    let Some(node) = world.nodes.get(&id) else { return false };
+    let flips = cluster.rng.random_range(1..4);
+    let Some(node) = cluster.nodes.get(&id) else { return false };
     let rounds = damageable_rounds(node);
     let Some(last) = rounds.len().checked_sub(1) else { return false };
     let mut flipped = 0;
     for _ in 0..flips {
         // The most recent rounds are the most interesting to damage.
-        let from = if world.chance(60) { last.saturating_sub(4) } else { 0 };
-        let round = &rounds[world.rng.random_range(from..=last)];
-        let mask = 1u8 << world.rng.random_range(0..8);
-        let Some(node) = world.nodes.get(&id) else { return false };
+        let from = if cluster.chance(60) { last.saturating_sub(4) } else { 0 };
+        let round = &rounds[cluster.rng.random_range(from..=last)];
+        let mask = 1u8 << cluster.rng.random_range(0..8);
+        let Some(node) = cluster.nodes.get(&id) else { return false };
         let body = u64::from(round.header.body_len);
         let offset = if !can_damage_all {
             let payloads = payload_ranges(node, round, &damageable_shards);
-            let Some((offset, len)) = world.pick(&payloads) else { continue };
-            offset + world.rng.random_range(0..len)
-        } else if world.chance(4) {
-            world.rng.random_range(0..64)
-        } else if body == 0 || world.chance(20) {
-            round.offset + world.rng.random_range(0..ROUND_HEADER_BYTES as u64)
+            let Some((offset, len)) = cluster.pick(&payloads) else { continue };
+            offset + cluster.rng.random_range(0..len)
+        } else if cluster.chance(4) {
+            cluster.rng.random_range(0..64)
+        } else if body == 0 || cluster.chance(20) {
+            round.offset + cluster.rng.random_range(0..ROUND_HEADER_BYTES as u64)
         } else {
-            round.offset + ROUND_HEADER_BYTES as u64 + world.rng.random_range(0..body)
+            round.offset + ROUND_HEADER_BYTES as u64 + cluster.rng.random_range(0..body)
         };
-        let Some(node) = world.nodes.get(&id) else { return false };
+        let Some(node) = cluster.nodes.get(&id) else { return false };
         flipped += u64::from(node.disk.flip_bits(&file_name(round.file), offset, mask));
     }
     if flipped == 0 {
         return false;
     }
-    world.coverage.hit(if can_damage_all { "fault: bits flip" } else { "fault: bits flip in the only copy" });
-    world.trace.line(world.now, format_args!("bits flip on the disk of {id}"));
-    let last_id = world.last_id;
-    if let Some(node) = world.nodes.get_mut(&id) {
+    cluster.coverage.hit(if can_damage_all { "fault: bits flip" } else { "fault: bits flip in the only copy" });
+    cluster.trace.line(cluster.now, format_args!("bits flip on the disk of {id}"));
+    let last_id = cluster.last_id;
+    if let Some(node) = cluster.nodes.get_mut(&id) {
         node.bits_flipped = true;
     }
-    world.damaged_nodes.insert(id, last_id);
+    cluster.damaged_nodes.insert(id, last_id);
     true
 }
 
 /// Returns whether damaging the selected shards on this node leaves each an undamaged majority. A mirror's only replica
 /// may also be damaged, because its origin has the data.
-fn may_damage(world: &SimCluster, id: NodeId, is_selected: impl Fn(ShardId) -> bool) -> bool {
-    let local_origin = world.node_origin(id);
-    let placement = &world.groups[world.group_of(id)].state;
+fn may_damage(cluster: &SimCluster, id: NodeId, is_selected: impl Fn(ShardId) -> bool) -> bool {
+    let local_origin = cluster.node_origin(id);
+    let placement = &cluster.groups[cluster.group_of(id)].state;
     let leaves_a_majority = |set: &Vec<NodeId>, shard: ShardId| {
         let others =
-            set.iter().filter(|node| **node != id && world.damaged_nodes.contains_key(*node)).count();
+            set.iter().filter(|node| **node != id && cluster.damaged_nodes.contains_key(*node)).count();
         let is_sole_mirror = set.len() == 1 && shard.origin != local_origin;
         !set.contains(&id) || is_sole_mirror || 2 * (others + 1) < set.len()
     };
-    world.shards().into_iter().filter(|shard| is_selected(*shard)).all(|shard| {
+    cluster.shards().into_iter().filter(|shard| is_selected(*shard)).all(|shard| {
         placement.shard(shard).is_some_and(|row: &ShardRow| {
             leaves_a_majority(&row.members, shard)
                 && row.previous_members.as_ref().is_none_or(|set| leaves_a_majority(set, shard))
@@ -105,69 +105,69 @@ fn may_damage(world: &SimCluster, id: NodeId, is_selected: impl Fn(ShardId) -> b
 }
 
 /// Stops counting a node as damaged once it has restarted and has no damaged frames and no log in doubt.
-pub(super) fn clear_repaired_nodes(world: &mut SimCluster) {
-    let nodes = &world.nodes;
-    world.damaged_nodes.retain(|id, since| {
+pub(super) fn clear_repaired_nodes(cluster: &mut SimCluster) {
+    let nodes = &cluster.nodes;
+    cluster.damaged_nodes.retain(|id, since| {
         let process = nodes.get(id).and_then(|node| node.process.as_ref());
         !process.is_some_and(|process| process.generation > *since && process.is_intact())
     });
 }
 
 /// Starts a linearizable read of the latest epoch that placement has started, as a damaged replica does in production.
-pub(super) fn query_placement(world: &mut SimCluster, pid: ProcessId, shard: ShardId) {
-    let group = world.group_of(pid.node);
-    let Some(host) = world.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
+pub(super) fn query_placement(cluster: &mut SimCluster, pid: ProcessId, shard: ShardId) {
+    let group = cluster.group_of(pid.node);
+    let Some(host) = cluster.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
     if mutant::is(Mutant::DoubtFollowsAtOnce) {
         let epoch = host.replica.promised();
-        return world.step_replica(pid.node, shard, Input::LatestEpoch { epoch, never_led: false });
+        return cluster.step_replica(pid.node, shard, Input::LatestEpoch { epoch, never_led: false });
     }
     if std::mem::replace(&mut host.querying_placement, true) {
         return;
     }
-    let read_index = world.groups[group].log.len();
-    let leader = world.groups[group].leader.map(|(leader, _)| leader);
+    let read_index = cluster.groups[group].log.len();
+    let leader = cluster.groups[group].leader.map(|(leader, _)| leader);
     let is_reachable = leader.is_some_and(|leader| {
-        world.network.is_connected(leader, pid.node) && world.reaches_majority(group, leader)
+        cluster.network.is_connected(leader, pid.node) && cluster.reaches_majority(group, leader)
     });
     let delay =
-        if is_reachable { 500 + world.random_up_to(2 * world.swarm.max_lan_delay) } else { 1_000_000 };
+        if is_reachable { 500 + cluster.random_up_to(2 * cluster.swarm.max_lan_delay) } else { 1_000_000 };
     let read_index = is_reachable.then_some(read_index);
-    world.schedule_after(delay, Event::PlacementResponse { pid, shard, read_index });
+    cluster.schedule_after(delay, Event::PlacementResponse { pid, shard, read_index });
 }
 
 /// Handles the result of a placement query. `read_index` is the number of commands to apply first, or `None` if the
 /// query failed.
 pub(super) fn on_placement_response(
-    world: &mut SimCluster,
+    cluster: &mut SimCluster,
     pid: ProcessId,
     shard: ShardId,
     read_index: Option<usize>,
 ) {
-    world.apply_placement(pid.node);
-    let Some(host) = world.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
+    cluster.apply_placement(pid.node);
+    let Some(host) = cluster.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
     host.querying_placement = false;
     if !host.replica.awaits_latest_epoch() {
         return;
     }
-    let Some(node) = world.nodes.get(&pid.node) else { return };
+    let Some(node) = cluster.nodes.get(&pid.node) else { return };
     if read_index.is_none_or(|read_index| node.placement_applied < read_index) {
-        return query_placement(world, pid, shard);
+        return query_placement(cluster, pid, shard);
     }
     let Some(row) = node.placement.shard(shard).cloned() else { return };
-    world.coverage.hit("replica: asked placement what it has begun");
-    world.step_replica(
+    cluster.coverage.hit("replica: asked placement what it has begun");
+    cluster.step_replica(
         pid.node,
         shard,
         Input::LatestEpoch { epoch: row.latest_epoch, never_led: row.elected.is_none() },
     );
     if let Some(elected) = row.leader() {
-        world.on_elected(pid.node, shard, elected, row.version, &row.members, row.learner);
+        cluster.on_elected(pid.node, shard, elected, row.version, &row.members, row.learner);
     }
 }
 
 /// Requests each damaged range from the other local replicas, then from other regions, like the production repair task.
-pub(super) fn start_repairs(world: &mut SimCluster, pid: ProcessId) {
-    let Some(process) = world.process(pid) else { return };
+pub(super) fn start_repairs(cluster: &mut SimCluster, pid: ProcessId) {
+    let Some(process) = cluster.process(pid) else { return };
     let mut ranges = Vec::new();
     for (shard, first) in process.reader.quarantine().first_per_shard() {
         let mut next = Some(first);
@@ -179,24 +179,24 @@ pub(super) fn start_repairs(world: &mut SimCluster, pid: ProcessId) {
         }
     }
     for range in ranges {
-        if world.process(pid).is_some_and(|process| process.reader.recheck(&range)) {
-            world.coverage.hit("repair: the frames are whole");
+        if cluster.process(pid).is_some_and(|process| process.reader.recheck(&range)) {
+            cluster.coverage.hit("repair: the frames are whole");
             continue;
         }
-        let sources = repair_sources(world, pid.node, range.shard);
-        request_repair(world, pid, sources, Box::new(range));
+        let sources = repair_sources(cluster, pid.node, range.shard);
+        request_repair(cluster, pid, sources, Box::new(range));
     }
-    let delay = 200_000 + world.random_up_to(500_000);
-    world.schedule_after(delay, Event::Repair(pid));
+    let delay = 200_000 + cluster.random_up_to(500_000);
+    cluster.schedule_after(delay, Event::Repair(pid));
 }
 
 /// Returns repair sources in production order: the shard's other local replicas, other local nodes, the origin's nodes,
 /// then the rest.
-fn repair_sources(world: &SimCluster, id: NodeId, shard: ShardId) -> VecDeque<NodeId> {
-    let Some(node) = world.nodes.get(&id) else { return VecDeque::new() };
+fn repair_sources(cluster: &SimCluster, id: NodeId, shard: ShardId) -> VecDeque<NodeId> {
+    let Some(node) = cluster.nodes.get(&id) else { return VecDeque::new() };
     let voters = node.placement.shard(shard).map(|row| row.voters()).unwrap_or_default();
     let origin = |region: usize| super::catalog_rows::region_id(region) == shard.origin.region;
-    let mut others: Vec<&Node> = world.nodes.values().filter(|other| other.id != id).collect();
+    let mut others: Vec<&Node> = cluster.nodes.values().filter(|other| other.id != id).collect();
     others.sort_by_key(|other| {
         let is_local = other.region == node.region;
         (!is_local, is_local && !voters.contains(&other.id), !origin(other.region), other.region, other.id)
@@ -205,33 +205,33 @@ fn repair_sources(world: &SimCluster, id: NodeId, shard: ShardId) -> VecDeque<No
 }
 
 fn request_repair(
-    world: &mut SimCluster,
+    cluster: &mut SimCluster,
     pid: ProcessId,
     sources: VecDeque<NodeId>,
     range: Box<DamagedRange>,
 ) {
     let Some(source) = sources.front() else { return };
-    world.trace.line(
-        world.now,
+    cluster.trace.line(
+        cluster.now,
         format_args!("{} asks {source} for {} to {} of {}", pid.node, range.first, range.last, range.shard),
     );
-    let delay = 500 + world.random_up_to(2 * world.swarm.max_wan_delay);
-    world.schedule_after(delay, Event::RepairFrom(pid, sources, range));
+    let delay = 500 + cluster.random_up_to(2 * cluster.swarm.max_wan_delay);
+    cluster.schedule_after(delay, Event::RepairFrom(pid, sources, range));
 }
 
 /// Fetches the range from the first source, which serves only applied frames with a matching chain hash. Tries the next
 /// source on failure.
 pub(super) fn repair_from(
-    world: &mut SimCluster,
+    cluster: &mut SimCluster,
     pid: ProcessId,
     mut sources: VecDeque<NodeId>,
     range: Box<DamagedRange>,
 ) {
     let Some(source) = sources.pop_front() else { return };
     let DamagedRange { shard, first, last, chain_before, .. } = *range;
-    let is_connected = world.network.is_connected(pid.node, source);
+    let is_connected = cluster.network.is_connected(pid.node, source);
     let process =
-        world.running_process(source).filter(|_| is_connected).and_then(|source| world.process(source));
+        cluster.running_process(source).filter(|_| is_connected).and_then(|source| cluster.process(source));
     let proven = process.and_then(|process| {
         let applied = process.hosts.get(&shard).map_or(Seq::ZERO, |host| host.replica.marks().applied);
         let chain = process.reader.chain_at(shard, first.prev());
@@ -239,15 +239,15 @@ pub(super) fn repair_from(
         if applied < last || !agrees { None } else { fetch_verified(process, &range) }
     });
     let Some(proven) = proven else {
-        world.coverage.hit("repair: the source cannot help");
+        cluster.coverage.hit("repair: the source cannot help");
         let message = format_args!("{source} cannot help with {first} to {last} of {shard}");
-        world.trace.line(world.now, message);
-        return request_repair(world, pid, sources, range);
+        cluster.trace.line(cluster.now, message);
+        return request_repair(cluster, pid, sources, range);
     };
-    let Some(process) = world.process(pid) else { return };
+    let Some(process) = cluster.process(pid) else { return };
     process.queue.repair(shard, proven);
-    world.coverage.hit("repair: frames are stored again");
-    world.wake_writer(pid);
+    cluster.coverage.hit("repair: frames are stored again");
+    cluster.wake_writer(pid);
 }
 
 fn fetch_verified(source: &crate::node::Process, range: &DamagedRange) -> Option<VerifiedFrames> {

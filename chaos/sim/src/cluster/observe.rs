@@ -14,43 +14,43 @@ use crate::check::{Invariant, committed_visible, reads, same_bytes};
 use crate::host::PendingRequest;
 
 /// Checks a frame that a replica is about to append.
-pub(super) fn check_append(world: &mut SimCluster, pid: ProcessId, shard: ShardId, frame: &Frame) {
-    let Some(host) = world.process(pid).and_then(|process| process.hosts.get(&shard)) else { return };
+pub(super) fn check_append(cluster: &mut SimCluster, pid: ProcessId, shard: ShardId, frame: &Frame) {
+    let Some(host) = cluster.process(pid).and_then(|process| process.hosts.get(&shard)) else { return };
     let (leads, follows) = (host.replica.leader_epoch(), host.replica.following().map(|(_, epoch)| epoch));
     let (home, previous) = (host.home, host.log.last().cloned());
     let is_origin_leader = leads.is_some() && home == ShardKind::Origin;
-    let boot = world.process(pid).map(|process| process.boot).unwrap_or_default();
+    let boot = cluster.process(pid).map(|process| process.boot).unwrap_or_default();
     if let Some(epoch) = leads.or(follows) {
-        world.check_promise(pid, shard, "appends", epoch);
+        cluster.check_promise(pid, shard, "appends", epoch);
     }
     let result = ContiguityChecker::check_append(pid.node, previous.as_ref(), frame);
-    world.record_result(Invariant::NoGapOrDuplicate, result);
+    cluster.record_result(Invariant::NoGapOrDuplicate, result);
     if is_origin_leader {
         let result =
-            world.checkers.one_writer.check_write((pid.node, boot), home == ShardKind::Origin, leads, frame);
-        world.record_result(Invariant::OneWriter, result);
-        let result = DurableAck::check_append(&world.checkers.reference, pid.node, frame);
-        world.record_result(Invariant::DurableAck, result);
+            cluster.checkers.one_writer.check_write((pid.node, boot), home == ShardKind::Origin, leads, frame);
+        cluster.record_result(Invariant::OneWriter, result);
+        let result = DurableAck::check_append(&cluster.checkers.reference, pid.node, frame);
+        cluster.record_result(Invariant::DurableAck, result);
         let result = MonotonicHlc::check_append(previous.as_ref(), frame);
-        world.record_result(Invariant::MonotonicHlc, result);
+        cluster.record_result(Invariant::MonotonicHlc, result);
     }
     if home == ShardKind::Mirror {
         let result = committed_visible::check_sent(
-            &world.checkers.reference,
+            &cluster.checkers.reference,
             pid.node,
             "a copy",
             std::slice::from_ref(frame),
         );
-        world.record_result(Invariant::OnlyCommittedVisible, result);
+        cluster.record_result(Invariant::OnlyCommittedVisible, result);
     }
 }
 
 /// Checks the seqs that a leader counts as flushed on each node, including itself.
-pub(super) fn check_flush_counts(world: &mut SimCluster, pid: ProcessId, shard: ShardId) {
+pub(super) fn check_flush_counts(cluster: &mut SimCluster, pid: ProcessId, shard: ShardId) {
     let region = SimCluster::region_of(pid.node);
     let ids: Vec<NodeId> =
-        world.nodes.values().filter(|node| node.region == region).map(|node| node.id).collect();
-    let Some(host) = world.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
+        cluster.nodes.values().filter(|node| node.region == region).map(|node| node.id).collect();
+    let Some(host) = cluster.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
     let Some(epoch) = host.replica.leader_epoch() else { return };
     if host.counted_flushes.0 != epoch {
         host.counted_flushes = (epoch, BTreeMap::new());
@@ -66,15 +66,15 @@ pub(super) fn check_flush_counts(world: &mut SimCluster, pid: ProcessId, shard: 
         }
     }
     for (node, point) in advanced {
-        let stored = world.stored_log(node, shard);
+        let stored = cluster.stored_log(node, shard);
         let result = DurableAck::check_flushed(pid.node, (shard, epoch), node, point, stored);
-        world.record_result(Invariant::DurableAck, result);
+        cluster.record_result(Invariant::DurableAck, result);
     }
 }
 
 /// Checks a replica's committed mark and extends the reference log.
-pub(super) fn check_committed(world: &mut SimCluster, pid: ProcessId, shard: ShardId) {
-    let Some(host) = world.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
+pub(super) fn check_committed(cluster: &mut SimCluster, pid: ProcessId, shard: ShardId) {
+    let Some(host) = cluster.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
     // Some effects of this step may not have run yet. Frames that they append are checked afterwards.
     let committed = host.replica.marks().committed.min(Seq(host.log.len() as u64));
     if committed <= host.checked_committed {
@@ -94,29 +94,29 @@ pub(super) fn check_committed(world: &mut SimCluster, pid: ProcessId, shard: Sha
         && let (Some(set), Some(last)) = (&set, &last)
     {
         let point = (committed, last.header.chain);
-        let stored = |id| world.stored_log(id, shard);
+        let stored = |id| cluster.stored_log(id, shard);
         let result = DurableAck::check_majority("committed", shard, point, set, stored);
-        world.record_result(Invariant::DurableAck, result);
+        cluster.record_result(Invariant::DurableAck, result);
     }
     if let (Some(epoch), ShardKind::Origin, Some(last)) = (epoch, home, &last) {
         let result = DurableAck::check_commit_epoch(pid.node, epoch, last);
-        world.record_result(Invariant::DurableAck, result);
+        cluster.record_result(Invariant::DurableAck, result);
     }
-    let end = world.checkers.reference.end(shard);
+    let end = cluster.checkers.reference.end(shard);
     if leads && home == ShardKind::Origin && committed > end {
-        let Some(host) = world.process(pid).and_then(|process| process.hosts.get(&shard)) else { return };
+        let Some(host) = cluster.process(pid).and_then(|process| process.hosts.get(&shard)) else { return };
         let new_frames: Vec<Frame> =
             host.log.get(index(end.next())..=index(committed)).map(<[Frame]>::to_vec).unwrap_or_default();
-        world.trace.line(
-            world.now,
+        cluster.trace.line(
+            cluster.now,
             format_args!("{} commits {shard} from {last_checked} up to {committed}", pid.node),
         );
         for frame in new_frames {
-            let result = world.checkers.contiguity.check_commit(&frame);
-            world.record_result(Invariant::NoGapOrDuplicate, result);
-            let result = world.checkers.hlc.check_commit(&frame);
-            world.record_result(Invariant::MonotonicHlc, result);
-            if world
+            let result = cluster.checkers.contiguity.check_commit(&frame);
+            cluster.record_result(Invariant::NoGapOrDuplicate, result);
+            let result = cluster.checkers.hlc.check_commit(&frame);
+            cluster.record_result(Invariant::MonotonicHlc, result);
+            if cluster
                 .past
                 .known_chains
                 .get(&shard)
@@ -127,60 +127,60 @@ pub(super) fn check_committed(world: &mut SimCluster, pid: ProcessId, shard: Sha
                     "node {} commits frame {seq} of shard {shard}, whose incarnation was over",
                     pid.node
                 );
-                world.record_result(Invariant::OneWriter, Err(message));
+                cluster.record_result(Invariant::OneWriter, Err(message));
             }
-            if world.retention.is_some() {
-                world.checkers.retention.record_commit(&frame);
+            if cluster.retention.is_some() {
+                cluster.checkers.retention.record_commit(&frame);
             }
-            world.checkers.rows.record_commit(&frame);
-            world.checkers.reference.push(shard, frame, epoch.unwrap_or_default());
+            cluster.checkers.rows.record_commit(&frame);
+            cluster.checkers.reference.push(shard, frame, epoch.unwrap_or_default());
         }
     }
     let invariant =
         if home == ShardKind::Mirror { Invariant::OnlyCommittedVisible } else { Invariant::SameBytes };
     let result =
-        same_bytes::check_commit(&world.checkers.reference, pid.node, shard, committed, last.as_ref());
-    world.record_result(invariant, result);
+        same_bytes::check_commit(&cluster.checkers.reference, pid.node, shard, committed, last.as_ref());
+    cluster.record_result(invariant, result);
 }
 
-pub(super) fn on_ack(world: &mut SimCluster, pid: ProcessId, shard: ShardId, request: RequestId, ack: Ack) {
-    let Some(process) = world.process(pid) else { return };
+pub(super) fn on_ack(cluster: &mut SimCluster, pid: ProcessId, shard: ShardId, request: RequestId, ack: Ack) {
+    let Some(process) = cluster.process(pid) else { return };
     let Some(host) = process.hosts.get_mut(&shard) else { return };
     let pending = host.pending_requests.remove(&request);
     let (leads, set) = (host.replica.leader_epoch(), host.replica_set.clone());
     let chain = host.point(ack.seq).map(|point| point.chain);
-    world.trace.line(
-        world.now,
+    cluster.trace.line(
+        cluster.now,
         format_args!("{} acknowledges {}+{} at {}", pid.node, ack.lane, ack.base_offset, ack.seq),
     );
     if let Some(epoch) = leads {
-        world.check_promise(pid, shard, "acknowledges", epoch);
+        cluster.check_promise(pid, shard, "acknowledges", epoch);
     }
     let is_past = ack.lane.origin != shard.origin;
     if is_past {
-        world.coverage.hit("effect: Ack of what a past incarnation wrote");
+        cluster.coverage.hit("effect: Ack of what a past incarnation wrote");
     }
     if let (Some(set), Some(chain), false) = (&set, chain, is_past) {
-        let stored = |id| world.stored_log(id, shard);
+        let stored = |id| cluster.stored_log(id, shard);
         let result = DurableAck::check_majority("acknowledged", shard, (ack.seq, chain), set, stored);
-        world.record_result(Invariant::DurableAck, result);
+        cluster.record_result(Invariant::DurableAck, result);
     }
     let Some(PendingRequest::Publish { client, ticket: batch, publish }) = pending else { return };
     let origin_shard = ShardId { origin: ack.lane.origin, ..shard };
     let result =
-        world.checkers.durable_ack.check_ack(&world.checkers.reference, origin_shard, &ack, &publish.batch);
-    world.record_result(Invariant::DurableAck, result);
-    respond_to_client(world, client, batch, Ok(ack));
+        cluster.checkers.durable_ack.check_ack(&cluster.checkers.reference, origin_shard, &ack, &publish.batch);
+    cluster.record_result(Invariant::DurableAck, result);
+    respond_to_client(cluster, client, batch, Ok(ack));
 }
 
 pub(super) fn on_reject(
-    world: &mut SimCluster,
+    cluster: &mut SimCluster,
     pid: ProcessId,
     shard: ShardId,
     request: RequestId,
     reject: Rejection,
 ) {
-    world.coverage.hit(match &reject {
+    cluster.coverage.hit(match &reject {
         Rejection::NotLeader => "reject: NotLeader",
         Rejection::ProducerFenced { .. } => "reject: ProducerFenced",
         Rejection::ProducerExpired => "reject: ProducerExpired",
@@ -188,43 +188,43 @@ pub(super) fn on_reject(
         Rejection::PartitionsChanged { .. } => "reject: PartitionsChanged",
         Rejection::Damaged => "reject: Damaged",
     });
-    let Some(host) = world.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
+    let Some(host) = cluster.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
     match host.pending_requests.get(&request) {
         Some(PendingRequest::Publish { client, ticket: batch, .. }) => {
             let (client, batch) = (*client, *batch);
             host.pending_requests.remove(&request);
-            respond_to_client(world, client, batch, Err(reject));
+            respond_to_client(cluster, client, batch, Err(reject));
         }
         Some(PendingRequest::Confirm { .. }) => {
-            sessions::on_leadership_confirmed(world, pid, shard, request, None)
+            sessions::on_leadership_confirmed(cluster, pid, shard, request, None)
         }
         Some(PendingRequest::Read { .. }) | None => drop(host.pending_requests.remove(&request)),
     }
 }
 
 pub(super) fn on_readable(
-    world: &mut SimCluster,
+    cluster: &mut SimCluster,
     pid: ProcessId,
     shard: ShardId,
     request: RequestId,
     committed: Seq,
 ) {
-    let Some(host) = world.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
+    let Some(host) = cluster.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
     if let Some(PendingRequest::Confirm { .. }) = host.pending_requests.get(&request) {
-        return sessions::on_leadership_confirmed(world, pid, shard, request, Some(committed));
+        return sessions::on_leadership_confirmed(cluster, pid, shard, request, Some(committed));
     }
     if let Some(PendingRequest::Read { acknowledged }) = host.pending_requests.remove(&request) {
         let result = reads::check_read(pid.node, shard, committed, acknowledged);
-        world.record_result(Invariant::LinearizableReads, result);
+        cluster.record_result(Invariant::LinearizableReads, result);
     }
 }
 
-fn respond_to_client(world: &mut SimCluster, client: usize, batch: u64, response: Result<Ack, Rejection>) {
-    let is_failing = world.failing_regions.contains_key(&world.clients.region_of(client));
-    if is_failing || world.chance(if world.faults_stopped { 0 } else { 4 }) {
-        world.coverage.hit("network: answer lost");
+fn respond_to_client(cluster: &mut SimCluster, client: usize, batch: u64, response: Result<Ack, Rejection>) {
+    let is_failing = cluster.failing_regions.contains_key(&cluster.clients.region_of(client));
+    if is_failing || cluster.chance(if cluster.faults_stopped { 0 } else { 4 }) {
+        cluster.coverage.hit("network: answer lost");
         return;
     }
-    let delay = 100 + world.random_up_to(world.swarm.max_lan_delay);
-    world.schedule_after(delay, Event::PublishResponse { client, batch, response });
+    let delay = 100 + cluster.random_up_to(cluster.swarm.max_lan_delay);
+    cluster.schedule_after(delay, Event::PublishResponse { client, batch, response });
 }

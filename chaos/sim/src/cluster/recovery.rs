@@ -9,49 +9,49 @@ use super::{Event, SimCluster, restore};
 use crate::check::{Invariant, incarnations, rows, same_bytes};
 
 /// Stops injecting faults, restarts every node and heals the network.
-pub(super) fn stop_faults(world: &mut SimCluster) {
-    world.faults_stopped = true;
-    world.failing_regions.clear();
-    world.trace.line(world.now, format_args!("all faults end"));
-    let ids: Vec<NodeId> = world.nodes.keys().copied().collect();
+pub(super) fn stop_faults(cluster: &mut SimCluster) {
+    cluster.faults_stopped = true;
+    cluster.failing_regions.clear();
+    cluster.trace.line(cluster.now, format_args!("all faults end"));
+    let ids: Vec<NodeId> = cluster.nodes.keys().copied().collect();
     for id in &ids {
-        let Some(node) = world.nodes.get_mut(id) else { continue };
-        node.frozen_until = world.now;
+        let Some(node) = cluster.nodes.get_mut(id) else { continue };
+        node.frozen_until = cluster.now;
         node.disk_full = false;
         node.disk.set_capacity(u64::MAX);
         // Restart the node, so that any pending injected disk crash is cleared.
         if node.is_up() {
-            world.crash(*id, false);
+            cluster.crash(*id, false);
         }
     }
-    let lost: Vec<usize> = world.lost_regions.keys().copied().collect();
+    let lost: Vec<usize> = cluster.lost_regions.keys().copied().collect();
     for region in lost {
-        restore::restore(world, region);
+        restore::restore(cluster, region);
     }
-    let cuts = world.network.heal_all();
+    let cuts = cluster.network.heal_all();
     for (from, to) in cuts {
-        world.reset_connection(from, to);
+        cluster.reset_connection(from, to);
     }
     for id in ids {
-        world.schedule_after(50_000, Event::Start(id));
-        world.schedule_after(100_000, Event::ApplyCatalog(id));
+        cluster.schedule_after(50_000, Event::Start(id));
+        cluster.schedule_after(100_000, Event::ApplyCatalog(id));
     }
 }
 
 /// Describes everything that has not recovered yet.
-pub(super) fn remaining_problems(world: &SimCluster) -> Vec<String> {
+pub(super) fn remaining_problems(cluster: &SimCluster) -> Vec<String> {
     let mut problems = Vec::new();
-    if world.clients.pending_count() > 0 {
-        problems.push(format!("{} batches are not acknowledged", world.clients.pending_count()));
+    if cluster.clients.pending_count() > 0 {
+        problems.push(format!("{} batches are not acknowledged", cluster.clients.pending_count()));
     }
-    for (id, node) in &world.nodes {
-        if node.group != world.current_groups[node.region] {
+    for (id, node) in &cluster.nodes {
+        if node.group != cluster.current_groups[node.region] {
             problems.push(format!("node {id} still writes as {}", node.origin));
         }
     }
-    for region in 0..world.swarm.regions {
-        for shard in world.shards() {
-            if let Some(problem) = shard_problem(world, region, shard) {
+    for region in 0..cluster.swarm.regions {
+        for shard in cluster.shards() {
+            if let Some(problem) = shard_problem(cluster, region, shard) {
                 problems.push(format!("region {region}, shard {shard}: {problem}"));
             }
         }
@@ -59,9 +59,9 @@ pub(super) fn remaining_problems(world: &SimCluster) -> Vec<String> {
     problems
 }
 
-fn shard_problem(world: &SimCluster, region: usize, shard: ShardId) -> Option<String> {
-    let leader = world.groups[world.current_groups[region]].leader.map(|(node, _)| node);
-    let Some(leader_node) = leader.and_then(|leader| world.nodes.get(&leader)) else {
+fn shard_problem(cluster: &SimCluster, region: usize, shard: ShardId) -> Option<String> {
+    let leader = cluster.groups[cluster.current_groups[region]].leader.map(|(node, _)| node);
+    let Some(leader_node) = leader.and_then(|leader| cluster.nodes.get(&leader)) else {
         return Some("its placement group has no leader".into());
     };
     let Some(row) = leader_node.placement.shard(shard) else { return Some("it is not placed".into()) };
@@ -71,18 +71,18 @@ fn shard_problem(world: &SimCluster, region: usize, shard: ShardId) -> Option<St
     // A set that shrank to damaged replicas cannot be repaired without another region. See the limits in
     // docs/internals/placement.md.
     let damaged = |id: &NodeId| {
-        let process = world.nodes.get(id).and_then(|node| node.process.as_ref());
+        let process = cluster.nodes.get(id).and_then(|node| node.process.as_ref());
         process.map_or(0, |process| process.reader.quarantine().counts(shard).0)
     };
-    if world.swarm.regions == 1 && row.members.iter().all(|id| damaged(id) > 0) {
+    if cluster.swarm.regions == 1 && row.members.iter().all(|id| damaged(id) > 0) {
         return None;
     }
     if row.previous_members.is_some() || row.learner.is_some() {
         return Some(format!("its set is changing: {row:?}"));
     }
-    let end = restore::end_of(world, shard);
+    let end = restore::end_of(cluster, shard);
     for id in &row.members {
-        let process = world.nodes.get(id).and_then(|node| node.process.as_ref());
+        let process = cluster.nodes.get(id).and_then(|node| node.process.as_ref());
         let Some(host) = process.and_then(|process| process.hosts.get(&shard)) else {
             return Some(format!("node {id} does not have it"));
         };
@@ -109,7 +109,7 @@ fn shard_problem(world: &SimCluster, region: usize, shard: ShardId) -> Option<St
             return Some(format!("node {id} does not follow"));
         }
         // For a past incarnation, a replica may hold extra frames that no node applied.
-        let is_past = shard.origin != world.origin(usize::from(shard.origin.region.0) - 1);
+        let is_past = shard.origin != cluster.origin(usize::from(shard.origin.region.0) - 1);
         if marks.applied != end || (marks.appended != end && !is_past) {
             return Some(format!("node {id} is at {marks:?} of {end}"));
         }
@@ -118,59 +118,59 @@ fn shard_problem(world: &SimCluster, region: usize, shard: ShardId) -> Option<St
 }
 
 /// Checks that the disk of every replica and mirror holds the committed log, byte for byte.
-pub(super) fn run_final_checks(world: &mut SimCluster) {
+pub(super) fn run_final_checks(cluster: &mut SimCluster) {
     let (mut frames, mut retained) = (0, 0);
-    for region in 0..world.swarm.regions {
-        for shard in world.shards() {
-            let current = world.nodes.values().filter(|node| node.group == world.current_groups[region]);
+    for region in 0..cluster.swarm.regions {
+        for shard in cluster.shards() {
+            let current = cluster.nodes.values().filter(|node| node.group == cluster.current_groups[region]);
             let row = current.max_by_key(|node| node.placement_applied);
             let members = row.and_then(|node| node.placement.shard(shard)).map(|row| row.members.clone());
             for id in members.unwrap_or_default() {
-                let process = world.nodes.get(&id).and_then(|node| node.process.as_ref());
+                let process = cluster.nodes.get(&id).and_then(|node| node.process.as_ref());
                 if process.is_some_and(|process| process.reader.quarantine().counts(shard).0 > 0) {
-                    world.coverage.hit("end: damaged, and nobody to repair it");
+                    cluster.coverage.hit("end: damaged, and nobody to repair it");
                     continue;
                 }
                 let mut rows = Vec::new();
-                let result = read_all(world, id, shard).and_then(|read| {
+                let result = read_all(cluster, id, shard).and_then(|read| {
                     frames += read.len() as u64;
                     rows = rows::latest_rows(&read);
-                    let models = (&world.checkers.reference, &world.checkers.retention);
-                    same_bytes::check_full_log(models, id, shard, restore::end_of(world, shard), &read)
+                    let models = (&cluster.checkers.reference, &cluster.checkers.retention);
+                    same_bytes::check_full_log(models, id, shard, restore::end_of(cluster, shard), &read)
                 });
-                world.record_result(Invariant::SameBytes, result);
+                cluster.record_result(Invariant::SameBytes, result);
                 let (holder, log) =
-                    (format!("the disk of node {id}"), (shard, restore::end_of(world, shard)));
-                let result = world.checkers.rows.check_rows(&holder, log, &rows, true);
-                world.record_result(Invariant::RowsMatchLog, result);
+                    (format!("the disk of node {id}"), (shard, restore::end_of(cluster, shard)));
+                let result = cluster.checkers.rows.check_rows(&holder, log, &rows, true);
+                cluster.record_result(Invariant::RowsMatchLog, result);
                 retained += rows.len() as u64;
-                let result = check_retained_readable(world, id, shard);
-                world.record_result(Invariant::Retention, result);
+                let result = check_retained_readable(cluster, id, shard);
+                cluster.record_result(Invariant::Retention, result);
             }
         }
     }
-    world.coverage.add("end: frame compared", frames);
-    world.coverage.add("end: kept row compared", retained);
+    cluster.coverage.add("end: frame compared", frames);
+    cluster.coverage.add("end: kept row compared", retained);
     let past: Vec<(ShardId, Seq)> =
-        world.past.survived.iter().map(|(shard, retained)| (*shard, *retained)).collect();
+        cluster.past.survived.iter().map(|(shard, retained)| (*shard, *retained)).collect();
     for (shard, retained) in past {
-        let result = incarnations::check_survived(shard, retained, restore::end_of(world, shard));
-        world.record_result(Invariant::SurvivorDataRetained, result);
+        let result = incarnations::check_survived(shard, retained, restore::end_of(cluster, shard));
+        cluster.record_result(Invariant::SurvivorDataRetained, result);
     }
-    let logs: Vec<(ShardId, Seq, Seq)> = world
+    let logs: Vec<(ShardId, Seq, Seq)> = cluster
         .shards()
         .into_iter()
         .map(|shard| {
-            let end = restore::end_of(world, shard);
-            (shard, end, world.past.reported.get(&shard).copied().unwrap_or(end).min(end))
+            let end = restore::end_of(cluster, shard);
+            (shard, end, cluster.past.reported.get(&shard).copied().unwrap_or(end).min(end))
         })
         .collect();
-    let result = incarnations::check_no_duplicates(&world.checkers.reference, &logs);
-    world.record_result(Invariant::NoGapOrDuplicate, result);
+    let result = incarnations::check_no_duplicates(&cluster.checkers.reference, &logs);
+    cluster.record_result(Invariant::NoGapOrDuplicate, result);
 }
 
-fn read_all(world: &SimCluster, id: NodeId, shard: ShardId) -> Result<Vec<meridian_storage::Frame>, String> {
-    let process = world.nodes.get(&id).and_then(|node| node.process.as_ref()).ok_or("it is down")?;
+fn read_all(cluster: &SimCluster, id: NodeId, shard: ShardId) -> Result<Vec<meridian_storage::Frame>, String> {
+    let process = cluster.nodes.get(&id).and_then(|node| node.process.as_ref()).ok_or("it is down")?;
     let (mut frames, mut from) = (Vec::new(), Seq(1));
     loop {
         let chunk = process.reader.frames(shard, from, 1 << 20).map_err(|error| error.to_string())?;
@@ -181,18 +181,18 @@ fn read_all(world: &SimCluster, id: NodeId, shard: ShardId) -> Result<Vec<meridi
 }
 
 /// Checks that a node can read every event of `shard` that all regions retain.
-fn check_retained_readable(world: &SimCluster, id: NodeId, shard: ShardId) -> Result<(), String> {
-    let process = world.nodes.get(&id).and_then(|node| node.process.as_ref()).ok_or("it is down")?;
-    let committed = world.checkers.reference.between(shard, Seq(1), restore::end_of(world, shard));
+fn check_retained_readable(cluster: &SimCluster, id: NodeId, shard: ShardId) -> Result<(), String> {
+    let process = cluster.nodes.get(&id).and_then(|node| node.process.as_ref()).ok_or("it is down")?;
+    let committed = cluster.checkers.reference.between(shard, Seq(1), restore::end_of(cluster, shard));
     let events = committed.iter().map(|frame| frame.header).filter(|header| header.events > 0);
     let ends: BTreeMap<Lane, Offset> = events.map(|header| (header.lane(), header.next_offset())).collect();
-    for (lane, end) in ends.into_iter().filter(|_| world.retention.is_some()) {
-        let mut next = world.checkers.retention.retained_from(lane);
+    for (lane, end) in ends.into_iter().filter(|_| cluster.retention.is_some()) {
+        let mut next = cluster.checkers.retention.retained_from(lane);
         while next < end {
             let read = process.reader.lane_frames(lane, next, 1 << 20).map_err(|error| error.to_string())?;
             let first = read.frames.first().map_or(end, |frame| frame.header.base_offset);
             if first > next {
-                return world.checkers.retention.check_gap(&format!("node {id}"), lane, next, first);
+                return cluster.checkers.retention.check_gap(&format!("node {id}"), lane, next, first);
             }
             next = read.frames.iter().map(|frame| frame.header.next_offset()).fold(next, Offset::max);
         }

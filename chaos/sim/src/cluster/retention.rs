@@ -15,23 +15,23 @@ use crate::check::Invariant;
 const MAX_FILES_PER_PASS: usize = 4;
 
 /// Trims all lanes and chooses the files to settle.
-pub(super) fn run_retention(world: &mut SimCluster, pid: ProcessId) {
-    if !world.faults_stopped && world.chance(2) {
-        trim_as_operator(world);
+pub(super) fn run_retention(cluster: &mut SimCluster, pid: ProcessId) {
+    if !cluster.faults_stopped && cluster.chance(2) {
+        trim_as_operator(cluster);
     }
-    let policy = world.retention.as_ref().map(|retention| retention.policy(SimCluster::region_of(pid.node)));
+    let policy = cluster.retention.as_ref().map(|retention| retention.policy(SimCluster::region_of(pid.node)));
     let Some(policy) = policy else { return };
-    if let Err(error) = trim_lanes(world, pid, &policy) {
-        if world.nodes.get(&pid.node).is_some_and(|node| node.disk.crashed()) {
-            return world.crash(pid.node, true);
+    if let Err(error) = trim_lanes(cluster, pid, &policy) {
+        if cluster.nodes.get(&pid.node).is_some_and(|node| node.disk.crashed()) {
+            return cluster.crash(pid.node, true);
         }
-        return world.record_result(
+        return cluster.record_result(
             Invariant::CoreAssertions,
             Err(format!("node {} trims nothing: {error}", pid.node)),
         );
     }
-    let roll_file = world.chance(20);
-    let Some(process) = world.process(pid) else { return };
+    let roll_file = cluster.chance(20);
+    let Some(process) = cluster.process(pid) else { return };
     let (last, _) = process.volume.reader().end();
     let mut dead: Vec<(u64, u64)> =
         process.index.dead_bytes_by_file().into_iter().map(|(file, dead)| (dead.bytes, file)).collect();
@@ -42,37 +42,37 @@ pub(super) fn run_retention(world: &mut SimCluster, pid: ProcessId) {
     process.settler.pending_files =
         dead.into_iter().rev().take(MAX_FILES_PER_PASS).map(|(_, file)| file).collect();
     if roll_file && matches!(process.volume.release(&[], &[]), Err(WriteError::Fatal(_))) {
-        return world.crash(pid.node, true);
+        return cluster.crash(pid.node, true);
     }
-    if mutant::is(Mutant::ReleasedTooEarly) || world.make_index_durable(pid) {
-        settle(world, pid);
+    if mutant::is(Mutant::ReleasedTooEarly) || cluster.make_index_durable(pid) {
+        settle(cluster, pid);
     }
 }
 
 /// Simulates an operator trimming the stream at random offsets.
-fn trim_as_operator(world: &mut SimCluster) {
-    let lanes: Vec<(Lane, Offset)> = world.checkers.retention.lanes().collect();
+fn trim_as_operator(cluster: &mut SimCluster) {
+    let lanes: Vec<(Lane, Offset)> = cluster.checkers.retention.lanes().collect();
     let Some((Lane { stream, .. }, _)) = lanes.first() else { return };
     let mut cursor = Cursor::start(*stream);
     for (lane, end) in lanes {
-        let next = Offset(world.random_up_to(end.0));
+        let next = Offset(cluster.random_up_to(end.0));
         cursor.set(lane.origin, lane.partition, next);
     }
-    if let Some(retention) = &mut world.retention {
-        world.coverage.hit("operator: trim");
+    if let Some(retention) = &mut cluster.retention {
+        cluster.coverage.hit("operator: trim");
         retention.trim(&cursor);
     }
 }
 
-fn trim_lanes(world: &mut SimCluster, pid: ProcessId, policy: &LaneRetention) -> Result<(), ReadError> {
-    let now = world.clock(pid.node);
-    let Some(process) = world.process(pid) else { return Ok(()) };
+fn trim_lanes(cluster: &mut SimCluster, pid: ProcessId, policy: &LaneRetention) -> Result<(), ReadError> {
+    let now = cluster.clock(pid.node);
+    let Some(process) = cluster.process(pid) else { return Ok(()) };
     let (index, reader) = (process.index.clone(), process.reader.clone());
     for (lane, state) in index.all_lanes()? {
         if state.start == state.end {
             continue;
         }
-        world.checkers.retention.apply_policy(lane, policy, state.end, now);
+        cluster.checkers.retention.apply_policy(lane, policy, state.end, now);
         let mut start = policy.retained_start(&reader, lane, &state, now)?;
         if mutant::is(Mutant::TrimmedPastReader) {
             let first_retained = index.read_lane(lane, start, 1)?.pop();
@@ -80,7 +80,7 @@ fn trim_lanes(world: &mut SimCluster, pid: ProcessId, policy: &LaneRetention) ->
         }
         loop {
             let trimmed = index.trim(lane, start, now)?;
-            world.coverage.add("dropping: event", trimmed.events);
+            cluster.coverage.add("dropping: event", trimmed.events);
             if !trimmed.has_more {
                 break;
             }
@@ -90,23 +90,23 @@ fn trim_lanes(world: &mut SimCluster, pid: ProcessId, policy: &LaneRetention) ->
 }
 
 /// Queues a rewrite of the next live frames in a file that is being settled.
-pub(super) fn settle(world: &mut SimCluster, pid: ProcessId) {
-    let Some(process) = world.process(pid) else { return };
+pub(super) fn settle(cluster: &mut SimCluster, pid: ProcessId) {
+    let Some(process) = cluster.process(pid) else { return };
     match process.settler.next(&process.index, &process.volume) {
         Ok(Some((shard, entries))) => {
             process.queue.settle(shard, entries);
-            world.coverage.hit("dropping: frames are stored again");
-            world.wake_writer(pid);
+            cluster.coverage.hit("dropping: frames are stored again");
+            cluster.wake_writer(pid);
         }
         Ok(None) => {
-            let delay = world.random_up_to(20_000);
-            world.schedule_after(delay, Event::ReleaseFiles(pid));
+            let delay = cluster.random_up_to(20_000);
+            cluster.schedule_after(delay, Event::ReleaseFiles(pid));
         }
-        Err(_) if world.nodes.get(&pid.node).is_some_and(|node| node.disk.crashed()) => {
-            world.crash(pid.node, true);
+        Err(_) if cluster.nodes.get(&pid.node).is_some_and(|node| node.disk.crashed()) => {
+            cluster.crash(pid.node, true);
         }
         Err(error) => {
-            world.record_result(
+            cluster.record_result(
                 Invariant::RecoveryMatchesDisk,
                 Err(format!("node {} cannot settle a file: {error}", pid.node)),
             );
@@ -116,38 +116,38 @@ pub(super) fn settle(world: &mut SimCluster, pid: ProcessId) {
 
 /// Updates the index once the rewritten frames are synced.
 pub(super) fn on_frames_rewritten(
-    world: &mut SimCluster,
+    cluster: &mut SimCluster,
     pid: ProcessId,
     shard: ShardId,
     locations: &[Option<FrameLocation>],
 ) {
-    let now = world.clock(pid.node);
-    let Some(process) = world.process(pid) else { return };
+    let now = cluster.clock(pid.node);
+    let Some(process) = cluster.process(pid) else { return };
     let settled = process.settler.finish_step(locations);
     if let Some(host) = process.hosts.get_mut(&shard) {
         host.has_dropped = true;
     }
     let result = settled.map_or(Ok(()), |settled| process.index.apply_compaction(shard, &settled, now));
-    world.record_result(Invariant::CoreAssertions, result.map_err(|error| error.to_string()));
-    let delay = world.random_up_to(5_000);
-    world.schedule_after(delay, Event::Settle(pid));
+    cluster.record_result(Invariant::CoreAssertions, result.map_err(|error| error.to_string()));
+    let delay = cluster.random_up_to(5_000);
+    cluster.schedule_after(delay, Event::Settle(pid));
 }
 
 /// Releases the settled files.
-pub(super) fn release_files(world: &mut SimCluster, pid: ProcessId) {
+pub(super) fn release_files(cluster: &mut SimCluster, pid: ProcessId) {
     let is_early = mutant::is(Mutant::ReleasedTooEarly);
-    if !is_early && !world.make_index_durable(pid) {
+    if !is_early && !cluster.make_index_durable(pid) {
         return;
     }
-    let inject_crash = !world.faults_stopped && world.chance(10);
-    let ops = 1 + world.random_up_to(12);
-    let Some(node) = world.nodes.get_mut(&pid.node) else { return };
+    let inject_crash = !cluster.faults_stopped && cluster.chance(10);
+    let ops = 1 + cluster.random_up_to(12);
+    let Some(node) = cluster.nodes.get_mut(&pid.node) else { return };
     let Some(process) = node.process.as_mut().filter(|process| process.generation == pid.generation) else {
         return;
     };
     let marks = match process.index.shards() {
         Ok(marks) => marks,
-        Err(error) => return world.record_result(Invariant::CoreAssertions, Err(error.to_string())),
+        Err(error) => return cluster.record_result(Invariant::CoreAssertions, Err(error.to_string())),
     };
     let applied: Vec<(ShardId, Seq)> = marks.into_iter().map(|(shard, mark)| (shard, mark.seq)).collect();
     let settled_files = std::mem::take(&mut process.settler.settled_files);
@@ -155,43 +155,43 @@ pub(super) fn release_files(world: &mut SimCluster, pid: ProcessId) {
     if !settled_files.is_empty() {
         if inject_crash {
             node.disk.crash_at(node.disk.ops() + ops);
-            world.coverage.hit("fault: crash while files are released");
+            cluster.coverage.hit("fault: crash while files are released");
         }
         match process.volume.release(&settled_files, &applied) {
             Ok(released) => released_files = released,
-            Err(WriteError::NoSpace) => world.coverage.hit("dropping: no room to release files"),
-            Err(_) => return world.crash(pid.node, true),
+            Err(WriteError::NoSpace) => cluster.coverage.hit("dropping: no room to release files"),
+            Err(_) => return cluster.crash(pid.node, true),
         }
-        world.coverage.add("dropping: file released", released_files.len() as u64);
-        world
+        cluster.coverage.add("dropping: file released", released_files.len() as u64);
+        cluster
             .trace
-            .line(world.now, format_args!("{} releases {released_files:?} of {settled_files:?}", pid.node));
+            .line(cluster.now, format_args!("{} releases {released_files:?} of {settled_files:?}", pid.node));
     }
     process.settler.settled_files =
         settled_files.into_iter().filter(|(file, _)| !released_files.contains(file)).collect();
     // Flush again, so that the next startup replays from after the released files.
-    if !is_early && !released_files.is_empty() && !world.make_index_durable(pid) {
+    if !is_early && !released_files.is_empty() && !cluster.make_index_durable(pid) {
         return;
     }
-    let grace = world.retention.as_ref().map_or(0, |retention| retention.grace_period);
-    world.schedule_after(grace, Event::RemoveFiles(pid, released_files));
+    let grace = cluster.retention.as_ref().map_or(0, |retention| retention.grace_period);
+    cluster.schedule_after(grace, Event::RemoveFiles(pid, released_files));
 }
 
 /// Deletes released files after their grace period.
-pub(super) fn remove_files(world: &mut SimCluster, pid: ProcessId, files: &[u64]) {
-    let Some(node) = world.nodes.get_mut(&pid.node) else { return };
+pub(super) fn remove_files(cluster: &mut SimCluster, pid: ProcessId, files: &[u64]) {
+    let Some(node) = cluster.nodes.get_mut(&pid.node) else { return };
     let Some(process) = node.process.as_mut().filter(|process| process.generation == pid.generation) else {
         return;
     };
     for &file in files {
         if process.volume.recycle(file).is_err() {
-            return world.crash(pid.node, true);
+            return cluster.crash(pid.node, true);
         }
         if let Err(error) = process.index.remove_file(file) {
-            return world.record_result(Invariant::CoreAssertions, Err(error.to_string()));
+            return cluster.record_result(Invariant::CoreAssertions, Err(error.to_string()));
         }
     }
-    let interval = world.retention.as_ref().map_or(0, |retention| retention.interval);
-    let delay = interval / 2 + world.random_up_to(interval);
-    world.schedule_after(delay, Event::RunRetention(pid));
+    let interval = cluster.retention.as_ref().map_or(0, |retention| retention.interval);
+    let delay = interval / 2 + cluster.random_up_to(interval);
+    cluster.schedule_after(delay, Event::RunRetention(pid));
 }

@@ -15,29 +15,29 @@ const KEY_COUNT: u8 = 6;
 const MAX_ROWS: u64 = 3;
 
 /// Writes random rows through a random shard's leader.
-pub(super) fn write_rows(world: &mut SimCluster) -> Option<()> {
-    let (pid, shard) = world.random_leader()?;
-    let number = world.next_id();
-    let count = world.random_up_to(MAX_ROWS);
+pub(super) fn write_rows(cluster: &mut SimCluster) -> Option<()> {
+    let (pid, shard) = cluster.random_leader()?;
+    let number = cluster.next_id();
+    let count = cluster.random_up_to(MAX_ROWS);
     let mut rows = Vec::new();
     for _ in 0..count {
-        let key = vec![world.rng.random_range(0..KEY_COUNT)].into();
+        let key = vec![cluster.rng.random_range(0..KEY_COUNT)].into();
         // An empty value is a tombstone.
-        let value = if world.chance(20) { Bytes::new() } else { number.to_string().into() };
+        let value = if cluster.chance(20) { Bytes::new() } else { number.to_string().into() };
         rows.push(StateRow { key, value });
     }
-    let process = world.process(pid)?;
+    let process = cluster.process(pid)?;
     process.next_request += 1;
     let request = RequestId(process.next_request);
-    world.coverage.hit("operation: keep rows");
+    cluster.coverage.hit("operation: keep rows");
     let write = StoreRows { request, tenant: TenantId(0), payload: StateRow::encode_all(&rows) };
-    world.step_replica(pid.node, shard, Input::StoreRows(write));
+    cluster.step_replica(pid.node, shard, Input::StoreRows(write));
     Some(())
 }
 
 /// Checks a node's rows for `shard` against the log up to its applied mark.
-pub(super) fn check_rows(world: &mut SimCluster, pid: ProcessId, shard: ShardId) {
-    let Some(process) = world.process(pid) else { return };
+pub(super) fn check_rows(cluster: &mut SimCluster, pid: ProcessId, shard: ShardId) {
+    let Some(process) = cluster.process(pid) else { return };
     let has_dropped = process.hosts.get(&shard).is_some_and(|host| host.has_dropped);
     let index = process.index.clone();
     let read = index.applied(shard).and_then(|mark| {
@@ -46,9 +46,9 @@ pub(super) fn check_rows(world: &mut SimCluster, pid: ProcessId, shard: ShardId)
     });
     let (applied, rows) = match read {
         Ok(read) => read,
-        Err(error) => return world.record_result(Invariant::CoreAssertions, Err(error.to_string())),
+        Err(error) => return cluster.record_result(Invariant::CoreAssertions, Err(error.to_string())),
     };
     let holder = format!("node {}", pid.node);
-    let result = world.checkers.rows.check_rows(&holder, (shard, applied), &rows, has_dropped);
-    world.record_result(Invariant::RowsMatchLog, result);
+    let result = cluster.checkers.rows.check_rows(&holder, (shard, applied), &rows, has_dropped);
+    cluster.record_result(Invariant::RowsMatchLog, result);
 }

@@ -13,23 +13,23 @@ use crate::check::durable_ack::DurableAck;
 use crate::check::{Invariant, committed_visible};
 use crate::host::{PendingRequest, ShardHost};
 
-pub(super) fn on_link_request(world: &mut SimCluster, connection: u64, request: LinkEffect) {
-    let Some(pid) = world.connections.get(&connection).map(|entry| entry.source) else { return };
-    let frozen_until = world.nodes.get(&pid.node).map_or(0, |node| node.frozen_until);
-    if frozen_until > world.now {
-        return world.schedule_at(frozen_until, Event::LinkRequest(connection, Box::new(request)));
+pub(super) fn on_link_request(cluster: &mut SimCluster, connection: u64, request: LinkEffect) {
+    let Some(pid) = cluster.connections.get(&connection).map(|entry| entry.source) else { return };
+    let frozen_until = cluster.nodes.get(&pid.node).map_or(0, |node| node.frozen_until);
+    if frozen_until > cluster.now {
+        return cluster.schedule_at(frozen_until, Event::LinkRequest(connection, Box::new(request)));
     }
     let is_elsewhere = match &request {
-        LinkEffect::Fetch { shard, .. } => is_placed_elsewhere(world, pid, *shard),
+        LinkEffect::Fetch { shard, .. } => is_placed_elsewhere(cluster, pid, *shard),
         _ => false,
     };
-    let Some(process) = world.process(pid) else { return };
+    let Some(process) = cluster.process(pid) else { return };
     let input = match request {
         LinkEffect::Fetch { shard, from, chain_before } => {
             let mark = process.hosts.get(&shard).map(source_mark).filter(|_| !is_elsewhere);
             if mark.is_some_and(|mark| mark.is_origin_leader && from.prev() > mark.seq) {
                 return confirm_leadership(
-                    world,
+                    cluster,
                     pid,
                     shard,
                     PendingRequest::Confirm { connection, from, chain_before },
@@ -54,83 +54,83 @@ pub(super) fn on_link_request(world: &mut SimCluster, connection: u64, request: 
                 .into_iter()
                 .find(|(region_name, _)| *region_name == name);
             let reported = reported.map(|(_, mark)| mark).unwrap_or_default();
-            let result = world.checkers.durable_marks.check_mark(
+            let result = cluster.checkers.durable_marks.check_mark(
                 (pid.node, pid.generation, shard, region),
                 mark,
                 reported,
             );
-            world.record_result(Invariant::DurableAck, result);
-            return check_durable_mark(world, pid, shard, region, reported);
+            cluster.record_result(Invariant::DurableAck, result);
+            return check_durable_mark(cluster, pid, shard, region, reported);
         }
-        LinkEffect::Ping => return world.send_on_link(connection, 1, Ok(SourceMessage::Pong)),
+        LinkEffect::Ping => return cluster.send_on_link(connection, 1, Ok(SourceMessage::Pong)),
         LinkEffect::Append(..) | LinkEffect::Reconnect => return,
     };
-    step_session(world, connection, input);
+    step_session(cluster, connection, input);
 }
 
 /// Returns whether placement gives this node no replica of `shard`, as in production.
-pub(super) fn is_placed_elsewhere(world: &SimCluster, pid: ProcessId, shard: ShardId) -> bool {
-    let row = world.nodes.get(&pid.node).and_then(|node| node.placement.shard(shard));
+pub(super) fn is_placed_elsewhere(cluster: &SimCluster, pid: ProcessId, shard: ShardId) -> bool {
+    let row = cluster.nodes.get(&pid.node).and_then(|node| node.placement.shard(shard));
     row.is_some_and(|row| !row.is_voter(pid.node) && row.learner != Some(pid.node))
 }
 
 /// Returns the shard's other voters. Unlike production, this ignores heartbeats.
-fn holders(world: &SimCluster, id: NodeId, shard: ShardId) -> Vec<NodeId> {
-    let row = world.nodes.get(&id).and_then(|node| node.placement.shard(shard));
+fn holders(cluster: &SimCluster, id: NodeId, shard: ShardId) -> Vec<NodeId> {
+    let row = cluster.nodes.get(&id).and_then(|node| node.placement.shard(shard));
     let mut holders = row.map(|row| row.voters()).unwrap_or_default();
-    holders.retain(|holder| *holder != id && world.nodes.contains_key(holder));
+    holders.retain(|holder| *holder != id && cluster.nodes.contains_key(holder));
     holders
 }
 
 /// Starts a linearizable read to confirm leadership, as the mirror server does.
-fn confirm_leadership(world: &mut SimCluster, pid: ProcessId, shard: ShardId, pending: PendingRequest) {
-    let Some(process) = world.process(pid) else { return };
+fn confirm_leadership(cluster: &mut SimCluster, pid: ProcessId, shard: ShardId, pending: PendingRequest) {
+    let Some(process) = cluster.process(pid) else { return };
     process.next_request += 1;
     let request = RequestId(process.next_request);
     if let Some(host) = process.hosts.get_mut(&shard) {
         host.pending_requests.insert(request, pending);
     }
-    world.coverage.hit("feed: a copy holds more than a leader");
-    world.schedule_after(1_000_000, Event::ConfirmTimeout(pid, shard, request));
-    world.step_replica(pid.node, shard, Input::Read { request });
+    cluster.coverage.hit("feed: a copy holds more than a leader");
+    cluster.schedule_after(1_000_000, Event::ConfirmTimeout(pid, shard, request));
+    cluster.step_replica(pid.node, shard, Input::Read { request });
 }
 
 /// Resumes a fetch after its leadership check. `committed` is `Some` if a majority confirmed that this node leads.
 pub(super) fn on_leadership_confirmed(
-    world: &mut SimCluster,
+    cluster: &mut SimCluster,
     pid: ProcessId,
     shard: ShardId,
     request: RequestId,
     committed: Option<Seq>,
 ) {
-    let Some(host) = world.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
+    let Some(host) = cluster.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
     let mark = source_mark(host);
     if let Some(PendingRequest::Confirm { connection, from, chain_before }) =
         host.pending_requests.remove(&request)
     {
         let is_origin_leader = committed.is_some_and(|committed| committed < from.prev());
         let mark = Some(SourceMark { is_origin_leader, ..mark });
-        step_session(world, connection, FeedInput::Fetch { shard, from, through: None, chain_before, mark });
+        step_session(cluster, connection, FeedInput::Fetch { shard, from, through: None, chain_before, mark });
     }
 }
 
 /// Checks that a frame reported as durable in another region is synced at a majority of the mirror's replicas.
 fn check_durable_mark(
-    world: &mut SimCluster,
+    cluster: &mut SimCluster,
     pid: ProcessId,
     shard: ShardId,
     region: usize,
     mark: DurableMark,
 ) {
-    let Some(chain) = world.checkers.reference.chain(shard, mark.seq) else { return };
+    let Some(chain) = cluster.checkers.reference.chain(shard, mark.seq) else { return };
     // Until its replica set has settled, a leader reports what the previous set committed.
     let hosted_by = |group: &PlacementGroup| {
         group.region == region && u32::from(group.origin.incarnation.0) == mark.hosting.0
     };
-    let Some(group) = world.groups.iter().position(hosted_by) else { return };
-    let sets = |through| world.replica_sets.range((group, shard, LeaderEpoch(0))..=(group, shard, through));
+    let Some(group) = cluster.groups.iter().position(hosted_by) else { return };
+    let sets = |through| cluster.replica_sets.range((group, shard, LeaderEpoch(0))..=(group, shard, through));
     let Some(newest) = sets(mark.hosting.1).next_back().map(|(_, set)| set.version) else { return };
-    let stored = |id: NodeId| world.stored_log(id, shard);
+    let stored = |id: NodeId| cluster.stored_log(id, shard);
     let status = format!("durable in region {region}, by node {}", pid.node);
     let check_set =
         |set: &ReplicaSet| DurableAck::check_majority(&status, shard, (mark.seq, chain), set, stored);
@@ -143,40 +143,40 @@ fn check_durable_mark(
     } else {
         Err(format!("{status}: frame {} of shard {shard} is at no majority of the last sets", mark.seq))
     };
-    world.record_result(Invariant::DurableAck, result);
+    cluster.record_result(Invariant::DurableAck, result);
 }
 
 /// Steps a feed's core and executes its effects.
-pub(super) fn step_session(world: &mut SimCluster, connection: u64, input: FeedInput) {
-    let Some(at) = world.connections.get(&connection).map(|it| it.source) else { return };
-    let Some(session) = world.process(at).and_then(|process| process.sessions.get_mut(&connection)) else {
+pub(super) fn step_session(cluster: &mut SimCluster, connection: u64, input: FeedInput) {
+    let Some(at) = cluster.connections.get(&connection).map(|it| it.source) else { return };
+    let Some(session) = cluster.process(at).and_then(|process| process.sessions.get_mut(&connection)) else {
         return;
     };
     let to = session.mirror_node;
     let mut effects = Vec::new();
     let name = labels::feed_input(&input);
     session.feed.step(input, &mut effects);
-    world.coverage.hit(name);
+    cluster.coverage.hit(name);
     for effect in effects {
-        let delay = world.random_up_to(2_000);
+        let delay = cluster.random_up_to(2_000);
         match effect {
             FeedEffect::LookUp { shard, fetch_id, seq } => {
-                let Some(process) = world.process(at) else { return };
-                let asked = process.sessions.get(&connection).and_then(|it| it.feed.chain_before(shard));
+                let Some(process) = cluster.process(at) else { return };
+                let mirror_chain = process.sessions.get(&connection).and_then(|it| it.feed.chain_before(shard));
                 let chain = match process.reader.chain_at(shard, seq) {
                     // As in the mirror server: a deleted frame cannot be compared, so accept the mirror's chain hash.
                     Ok(None) => {
                         let is_dropped = process.reader.is_dropped(shard, seq);
-                        is_dropped.map(|is_dropped| asked.filter(|_| is_dropped))
+                        is_dropped.map(|is_dropped| mirror_chain.filter(|_| is_dropped))
                     }
                     chain => chain,
                 };
                 let chain = chain.map_err(|error| error.to_string());
                 let input = FeedInput::LookedUp { shard, fetch_id, chain };
-                world.schedule_after(delay, Event::SessionInput(connection, Box::new(input)));
+                cluster.schedule_after(delay, Event::SessionInput(connection, Box::new(input)));
             }
             FeedEffect::Read { shard, fetch_id, from, max_bytes } => {
-                let Some(process) = world.process(at) else { return };
+                let Some(process) = cluster.process(at) else { return };
                 let read =
                     process.reader.frames(shard, from, usize::try_from(max_bytes).unwrap_or(usize::MAX));
                 let read = read.map_err(|error| error.to_string());
@@ -184,10 +184,10 @@ pub(super) fn step_session(world: &mut SimCluster, connection: u64, input: FeedI
                     process.hosts.get(&shard).map_or_else(Vec::new, |host| visible_frames(host, from, read))
                 });
                 let input = FeedInput::Read { shard, fetch_id, frames };
-                world.schedule_after(delay, Event::SessionInput(connection, Box::new(input)));
+                cluster.schedule_after(delay, Event::SessionInput(connection, Box::new(input)));
             }
             reply => {
-                world.coverage.hit(match &reply {
+                cluster.coverage.hit(match &reply {
                     FeedEffect::Push { .. } => "feed: Push",
                     FeedEffect::Mark(..) => "feed: Mark",
                     _ => "feed: Refuse",
@@ -195,50 +195,50 @@ pub(super) fn step_session(world: &mut SimCluster, connection: u64, input: FeedI
                 if let FeedEffect::Push { frames, .. } = &reply {
                     let name = format!("node {to}");
                     let verdict =
-                        committed_visible::check_sent(&world.checkers.reference, at.node, &name, frames);
-                    world.record_result(Invariant::OnlyCommittedVisible, verdict);
+                        committed_visible::check_sent(&cluster.checkers.reference, at.node, &name, frames);
+                    cluster.record_result(Invariant::OnlyCommittedVisible, verdict);
                 }
                 let reply = match reply {
                     FeedEffect::Reject { shard, reason, last_seq, message } => {
-                        let holders = holders(world, at.node, shard);
+                        let holders = holders(cluster, at.node, shard);
                         SourceMessage::Rejected { shard, reason, last: last_seq, message, holders }
                     }
                     reply => SourceMessage::Feed(reply),
                 };
-                world.send_on_link(connection, 1, Ok(reply));
+                cluster.send_on_link(connection, 1, Ok(reply));
             }
         }
     }
 }
 
-pub(super) fn session_tick(world: &mut SimCluster, connection: u64, count: u64) {
-    let Some(pid) = world.connections.get(&connection).map(|entry| entry.source) else { return };
-    let Some(process) = world.process(pid) else { return };
+pub(super) fn session_tick(cluster: &mut SimCluster, connection: u64, count: u64) {
+    let Some(pid) = cluster.connections.get(&connection).map(|entry| entry.source) else { return };
+    let Some(process) = cluster.process(pid) else { return };
     let marks: Vec<(ShardId, SourceMark)> =
         process.hosts.iter().map(|(shard, host)| (*shard, source_mark(host))).collect();
     for (shard, mark) in marks {
-        step_session(world, connection, FeedInput::Advanced(shard, mark));
+        step_session(cluster, connection, FeedInput::Advanced(shard, mark));
     }
-    let session = world.process(pid).and_then(|process| process.sessions.get(&connection));
+    let session = cluster.process(pid).and_then(|process| process.sessions.get(&connection));
     let requested: Vec<ShardId> =
         session.map(|session| session.feed.fetched_shards().collect()).unwrap_or_default();
     for shard in requested {
         // As in the mirror server: stop feeding shards that have moved away.
-        if is_placed_elsewhere(world, pid, shard) {
-            step_session(world, connection, FeedInput::ReplicaRemoved(shard));
+        if is_placed_elsewhere(cluster, pid, shard) {
+            step_session(cluster, connection, FeedInput::ReplicaRemoved(shard));
         }
     }
-    step_session(world, connection, FeedInput::SendMarks { all: count.is_multiple_of(10) });
-    world.schedule_after(100_000, Event::SessionTick(connection, count + 1));
+    step_session(cluster, connection, FeedInput::SendMarks { all: count.is_multiple_of(10) });
+    cluster.schedule_after(100_000, Event::SessionTick(connection, count + 1));
 }
 
 /// Notifies all mirror sessions that a shard's applied mark has advanced.
-pub(super) fn notify_sessions(world: &mut SimCluster, pid: ProcessId, shard: ShardId) {
-    let Some(process) = world.process(pid) else { return };
+pub(super) fn notify_sessions(cluster: &mut SimCluster, pid: ProcessId, shard: ShardId) {
+    let Some(process) = cluster.process(pid) else { return };
     let Some(mark) = process.hosts.get(&shard).map(source_mark) else { return };
     let sessions: Vec<u64> = process.sessions.keys().copied().collect();
     for connection in sessions {
-        step_session(world, connection, FeedInput::Advanced(shard, mark));
+        step_session(cluster, connection, FeedInput::Advanced(shard, mark));
     }
 }
 

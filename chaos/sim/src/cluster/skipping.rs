@@ -12,44 +12,44 @@ use crate::check::Invariant;
 
 /// Buffers frames that must wait for an earlier checkpoint. Otherwise returns them.
 pub(super) fn buffer_if_skipping(
-    world: &mut SimCluster,
+    cluster: &mut SimCluster,
     pid: ProcessId,
     shard: ShardId,
     epoch: LeaderEpoch,
     sender: FrameSource,
     frames: Vec<Frame>,
 ) -> Option<Vec<Frame>> {
-    let host = world.process(pid)?.hosts.get(&shard)?;
+    let host = cluster.process(pid)?.hosts.get(&shard)?;
     if !host.skip_buffer.must_queue(&frames) {
         return Some(frames);
     }
     if let FrameSource::Leader(node, seq) = sender {
         // Frames already in the log may be committed by now, and must be applied before a checkpoint is accepted.
         let message = Message::Committed { epoch, seq };
-        world.step_replica(pid.node, shard, Input::PeerMessage { node, message, applied_point: None });
+        cluster.step_replica(pid.node, shard, Input::PeerMessage { node, message, applied_point: None });
     }
-    world.process(pid)?.hosts.get_mut(&shard)?.skip_buffer.enqueue(epoch, sender, frames);
-    schedule_skip(world, pid, shard);
+    cluster.process(pid)?.hosts.get_mut(&shard)?.skip_buffer.enqueue(epoch, sender, frames);
+    schedule_skip(cluster, pid, shard);
     None
 }
 
 /// Schedules processing of the skip buffer, if it is not empty.
-pub(super) fn schedule_skip(world: &mut SimCluster, pid: ProcessId, shard: ShardId) {
-    let Some(host) = world.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
+pub(super) fn schedule_skip(cluster: &mut SimCluster, pid: ProcessId, shard: ShardId) {
+    let Some(host) = cluster.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
     if host.skip_buffer.must_queue(&[]) && !std::mem::replace(&mut host.skip_scheduled, true) {
-        let delay = world.random_up_to(1_000);
-        world.schedule_after(delay, Event::SkipToCheckpoint(pid, shard));
+        let delay = cluster.random_up_to(1_000);
+        cluster.schedule_after(delay, Event::SkipToCheckpoint(pid, shard));
     }
 }
 
 /// Processes buffered frames and checkpoints as far as currently possible.
-pub(super) fn drain_skip_buffer(world: &mut SimCluster, pid: ProcessId, shard: ShardId) {
+pub(super) fn drain_skip_buffer(cluster: &mut SimCluster, pid: ProcessId, shard: ShardId) {
     let local_node = pid.node;
     loop {
-        if world.has_violation() {
+        if cluster.has_violation() {
             return;
         }
-        let Some(host) = world.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else {
+        let Some(host) = cluster.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else {
             return;
         };
         host.skip_scheduled = false;
@@ -58,12 +58,12 @@ pub(super) fn drain_skip_buffer(world: &mut SimCluster, pid: ProcessId, shard: S
             QueueItem::Frames(epoch, FrameSource::Link, frames) => {
                 frames
                     .into_iter()
-                    .for_each(|frame| world.step_replica(local_node, shard, Input::Mirror { epoch, frame }));
+                    .for_each(|frame| cluster.step_replica(local_node, shard, Input::Mirror { epoch, frame }));
                 continue;
             }
             QueueItem::Frames(epoch, FrameSource::Leader(node, committed), frames) => {
                 let message = Message::Frames { epoch, frames, committed };
-                world.step_replica(
+                cluster.step_replica(
                     local_node,
                     shard,
                     Input::PeerMessage { node, message, applied_point: None },
@@ -83,10 +83,10 @@ pub(super) fn drain_skip_buffer(world: &mut SimCluster, pid: ProcessId, shard: S
             None => return,
             Some(_) => {
                 host.skip_buffer.clear();
-                return world.step_replica(local_node, shard, Input::Connected);
+                return cluster.step_replica(local_node, shard, Input::Connected);
             }
         }
-        if !skip_to_checkpoint(world, pid, shard, &checkpoint, next) {
+        if !skip_to_checkpoint(cluster, pid, shard, &checkpoint, next) {
             return;
         }
     }
@@ -94,25 +94,25 @@ pub(super) fn drain_skip_buffer(world: &mut SimCluster, pid: ProcessId, shard: S
 
 /// Writes a checkpoint and skips the frames that it replaces. Returns false if that is not possible now.
 fn skip_to_checkpoint(
-    world: &mut SimCluster,
+    cluster: &mut SimCluster,
     pid: ProcessId,
     shard: ShardId,
     checkpoint: &Frame,
     next: Seq,
 ) -> bool {
-    let retry_delay = world.swarm.max_sync_delay / 2 + 500;
-    let Some(process) = world.process(pid) else { return false };
+    let retry_delay = cluster.swarm.max_sync_delay / 2 + 500;
+    let Some(process) = cluster.process(pid) else { return false };
     if !process.queue.is_idle_for(shard) {
         // Earlier queued entries must be written first.
-        let delay = world.random_up_to(retry_delay);
-        world.schedule_after(delay, Event::SkipToCheckpoint(pid, shard));
+        let delay = cluster.random_up_to(retry_delay);
+        cluster.schedule_after(delay, Event::SkipToCheckpoint(pid, shard));
         return false;
     }
     let index = process.index.clone();
     let dropped = match DroppedRun::from_checkpoint(checkpoint) {
         Ok(dropped) => dropped,
         Err(error) => {
-            world.record_result(Invariant::CoreAssertions, Err(error.to_owned()));
+            cluster.record_result(Invariant::CoreAssertions, Err(error.to_owned()));
             return false;
         }
     };
@@ -126,35 +126,35 @@ fn skip_to_checkpoint(
         Ok(locations) => locations.first().copied().flatten(),
         Err(WriteError::NoSpace) => {
             process.direct_write = None;
-            world.coverage.hit("disk: a checkpoint waits for room");
-            world.schedule_after(100_000, Event::SkipToCheckpoint(pid, shard));
+            cluster.coverage.hit("disk: a checkpoint waits for room");
+            cluster.schedule_after(100_000, Event::SkipToCheckpoint(pid, shard));
             return false;
         }
         Err(_) => {
-            world.crash(pid.node, true);
+            cluster.crash(pid.node, true);
             return false;
         }
     };
     process.direct_write = None;
-    let Some(node) = world.nodes.get_mut(&pid.node) else { return false };
-    node.stored.entry(shard).or_default().apply(&entry, &world.checkers.reference);
-    let result = world.checkers.retention.check_checkpoint(
-        &world.checkers.reference,
+    let Some(node) = cluster.nodes.get_mut(&pid.node) else { return false };
+    node.stored.entry(shard).or_default().apply(&entry, &cluster.checkers.reference);
+    let result = cluster.checkers.retention.check_checkpoint(
+        &cluster.checkers.reference,
         &format!("node {}", pid.node),
         shard,
         &dropped,
     );
-    world.record_result(Invariant::Retention, result);
+    cluster.record_result(Invariant::Retention, result);
     let skipped = location.map(|location| index.skip(shard, &dropped, location));
     let Some(Ok(skipped)) = skipped else {
-        world.record_result(
+        cluster.record_result(
             Invariant::CoreAssertions,
             Err(format!("node {}: the index skips nothing: {skipped:?}", pid.node)),
         );
         return false;
     };
-    let missed = world.checkers.reference.between(shard, next, dropped.last()).to_vec();
-    let Some(host) = world.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else {
+    let missed = cluster.checkers.reference.between(shard, next, dropped.last()).to_vec();
+    let Some(host) = cluster.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else {
         return false;
     };
     host.totals.events += skipped.events;
@@ -165,17 +165,17 @@ fn skip_to_checkpoint(
     host.skip_buffer.pop_checkpoint();
     let last = missed.last().map(|frame| frame.header);
     host.log.extend(missed);
-    world.coverage.hit("dropping: a log goes on behind a checkpoint");
-    world.trace.line(
-        world.now,
+    cluster.coverage.hit("dropping: a log skips to a checkpoint");
+    cluster.trace.line(
+        cluster.now,
         format_args!("{} goes on in {shard} behind {} to {}", pid.node, dropped.first(), dropped.last()),
     );
-    rows::check_rows(world, pid, shard);
+    rows::check_rows(cluster, pid, shard);
     let reported = match last.filter(|_| mutant::is(Mutant::SliceSkipped)) {
         Some(last) => DroppedRun::new(&last, Timestamp(0)),
         None => dropped,
     };
-    world.step_replica(pid.node, shard, Input::Skipped(reported));
-    sessions::notify_sessions(world, pid, shard);
+    cluster.step_replica(pid.node, shard, Input::Skipped(reported));
+    sessions::notify_sessions(cluster, pid, shard);
     true
 }

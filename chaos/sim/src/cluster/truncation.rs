@@ -16,23 +16,23 @@ use crate::settler::Settler;
 /// Number of frames that are written and then truncated.
 const TRUNCATED_FRAMES: usize = 3;
 
-pub(super) fn check_released_truncation(world: &mut SimCluster) {
-    let running: Vec<NodeId> = world.nodes.values().filter(|node| node.is_up()).map(|node| node.id).collect();
-    let Some(id) = world.pick(&running).filter(|_| world.retention.is_some()) else { return };
-    let Some(process) = world.nodes.get_mut(&id).and_then(|node| node.process.as_mut()) else { return };
+pub(super) fn check_released_truncation(cluster: &mut SimCluster) {
+    let running: Vec<NodeId> = cluster.nodes.values().filter(|node| node.is_up()).map(|node| node.id).collect();
+    let Some(id) = cluster.pick(&running).filter(|_| cluster.retention.is_some()) else { return };
+    let Some(process) = cluster.nodes.get_mut(&id).and_then(|node| node.process.as_mut()) else { return };
     // This bypasses the write queue, so it needs a shard whose log is already on disk.
     let mut idle_hosts = process.hosts.iter().filter(|(shard, _)| process.queue.is_idle_for(**shard));
     let end = idle_hosts.find_map(|(shard, host)| Some((*shard, host.log.last()?.header)));
     let Some((shard, last)) = end else { return };
     if let Err(error) = truncate_and_release(process, shard, last) {
-        return world.record_result(
+        return cluster.record_result(
             Invariant::CoreAssertions,
             Err(format!("node {id} releases no truncation: {error}")),
         );
     }
-    world.coverage.hit("end: a truncation's file released");
-    world.crash(id, false);
-    world.start_node(id);
+    cluster.coverage.hit("end: a truncation's file released");
+    cluster.crash(id, false);
+    cluster.start_node(id);
 }
 
 fn truncate_and_release(

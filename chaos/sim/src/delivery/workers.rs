@@ -222,7 +222,7 @@ impl QueueSim {
         }
         self.queue.redrive(RedriveBatch { lane: dead_letter_lane(), from, letters }, u32::MAX, &request_id);
         for position in &self.dead_letters[from.0 as usize..self.redriven_offset().0 as usize] {
-            env.coverage.hit("queue: a dead letter is tried anew");
+            env.coverage.hit("queue: a dead letter is retried");
             self.settled.record_redrive(*position, env.step);
         }
     }

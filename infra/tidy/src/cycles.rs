@@ -101,7 +101,7 @@ pub fn check_cycles(cycles: &[Cycle], known: &[&str]) -> Vec<Violation> {
     for cycle in cycles {
         if let Some(new) = cycle.modules.iter().find(|module| !known.contains(&module.as_str())) {
             let message = format!(
-                "leads back to itself; move what these share into a module below them:\n    {}",
+                "is in an import cycle; move the shared code into a lower module:\n    {}",
                 cycle.imports.join("\n    ")
             );
             violations.push(Violation { location: new.clone(), message });
@@ -109,7 +109,7 @@ pub fn check_cycles(cycles: &[Cycle], known: &[&str]) -> Vec<Violation> {
     }
     let is_still_cyclic = |module: &str| cycles.iter().any(|cycle| cycle.modules.contains(module));
     for module in known.iter().filter(|module| !is_still_cyclic(module)) {
-        let message = "is in no circle any more: take it off KNOWN in infra/tidy/src/cycles.rs".to_owned();
+        let message = "is no longer in a cycle: remove it from KNOWN_CYCLES in infra/tidy/src/cycles.rs".to_owned();
         violations.push(Violation { location: (*module).to_owned(), message });
     }
     violations
@@ -138,7 +138,7 @@ mod tests {
         }
         let three =
             [root, ("a.rs", "use crate::b::B;"), ("b.rs", "use crate::C;"), ("c.rs", "use crate::a::A;")];
-        assert_eq!(cycles_in(&three), [["x/a", "x/b", "x/c"]], "also by what the root gives on");
+        assert_eq!(cycles_in(&three), [["x/a", "x/b", "x/c"]], "re-exports from the root count too");
     }
 
     #[test]

@@ -505,7 +505,7 @@ pub fn check_layers(manifest: &Manifest) -> Vec<Violation> {
         let mut report =
             |message: String| violations.push(Violation { location: package.name.clone(), message });
         let Some(rule) = LAYER_RULES.iter().find(|rule| rule.name == package.name) else {
-            report("has no rule: give it one in infra/tidy/src/layers.rs".to_owned());
+            report("has no layer rule: add one to LAYER_RULES in infra/tidy/src/layers.rs".to_owned());
             continue;
         };
         for dependency in &package.dependencies {
@@ -519,7 +519,7 @@ pub fn check_layers(manifest: &Manifest) -> Vec<Violation> {
                 let allowed = rule.may_import.contains(&name)
                     || (is_dev && (name == package.name || !is_above(name, rule)));
                 if !allowed {
-                    report(format!("may not import {name}: imports point down only (docs/architecture.md)"));
+                    report(format!("may not import {name}: crates may import only lower layers (docs/architecture.md)"));
                 }
             } else if rule.forbidden.contains(&name) && !is_dev && dependency.kind.is_none() {
                 report(format!("may not depend on {name} (docs/architecture.md)"));

@@ -77,13 +77,13 @@ pub fn check_source(path: &str, text: &str) -> Vec<Violation> {
     let mut report = |message: String| violations.push(Violation { location: path.to_owned(), message });
     let lines = text.lines().count();
     if lines > MAX_LINES && !text.contains("// Long because ") {
-        report(format!("{lines} lines: split it, or say why in a line `// Long because …`"));
+        report(format!("{lines} lines: split the file, or justify it in a line `// Long because …`"));
     }
     if !text.starts_with("//!") && !path.contains("/fuzz/") {
-        report("starts without `//!`: say what flows in, what flows out, what it must never do".to_owned());
+        report("has no `//!` header: add one sentence that describes the file".to_owned());
     }
     for line in debug_fields(text) {
-        report(format!("line {line}: operators read no Rust: log the field by `%`, or as a number or text"));
+        report(format!("line {line}: operators read this log: format the field with `%`, not `?`"));
     }
     if text.contains("rng_seed") && !path.starts_with("infra/tidy/") {
         report(
@@ -96,7 +96,7 @@ pub fn check_source(path: &str, text: &str) -> Vec<Violation> {
         for (number, line) in pure.lines().enumerate() {
             let code = line.split("//").next().unwrap_or(line);
             if let Some(name) = FORBIDDEN_IN_CORES.iter().find(|name| code.contains(**name)) {
-                report(format!("line {}: a pure core may not name {name}", number + 1));
+                report(format!("line {}: a pure core must not use {name}", number + 1));
             }
         }
     }
@@ -157,10 +157,10 @@ mod tests {
             let text = format!("//! A.\ntracing::{line}\n");
             check_source("services/x/src/a.rs", &text).len()
         };
-        for bad in [r#"info!(?limit, "x");"#, "warn!(\n    why,\n    set = ?a.b,\n    \"x\"\n);"] {
+        for bad in [r#"info!(?limit, "x");"#, "warn!(\n    error,\n    set = ?a.b,\n    \"x\"\n);"] {
             assert_eq!(check(bad), 1, "{bad}");
         }
-        for good in [r#"error!(%why, limit = f()?, "really?no");"#, r#"debug!(?limit, "x");"#] {
+        for good in [r#"error!(%error, limit = f()?, "really?no");"#, r#"debug!(?limit, "x");"#] {
             assert_eq!(check(good), 0, "{good}");
         }
     }

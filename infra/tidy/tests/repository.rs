@@ -73,7 +73,7 @@ fn crates_respect_layers() {
     for rule in LAYER_RULES {
         assert!(
             text.contains(&format!("\"name\":\"{}\"", rule.name)),
-            "the rule of {} is of no crate",
+            "LAYER_RULES lists {}, which is not a workspace crate",
             rule.name
         );
     }
@@ -112,8 +112,8 @@ fn sources_follow_file_rules() {
 fn crates() -> BTreeMap<String, BTreeMap<String, String>> {
     let mut crates: BTreeMap<String, BTreeMap<String, String>> = BTreeMap::new();
     for (name, text) in sources() {
-        if let Some((of, file)) = name.split_once("/src/") {
-            crates.entry(format!("{of}/src")).or_default().insert(file.to_owned(), text);
+        if let Some((crate_dir, file)) = name.split_once("/src/") {
+            crates.entry(format!("{crate_dir}/src")).or_default().insert(file.to_owned(), text);
         }
     }
     crates

@@ -12,7 +12,7 @@ pub struct UnknownNameError {
     all: String,
 }
 
-macro_rules! words {
+macro_rules! string_enum {
     ($(#[$doc:meta])* $name:ident ($what:literal) { $($(#[$each:meta])* $variant:ident = $text:literal,)* }) => {
         $(#[$doc])*
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -49,7 +49,7 @@ macro_rules! words {
     };
 }
 
-words! {
+string_enum! {
     /// An action that a principal may perform. The names are stored and sent to clients, so they must never change.
     Permission("permission") {
         /// List streams, and view their settings and replication lag.
@@ -71,7 +71,7 @@ words! {
     }
 }
 
-words! {
+string_enum! {
     /// A named set of permissions that can be granted. The names are stored and sent to clients, so they must never change.
     Role("role") {
         /// Can view streams and their settings, but not their events.

@@ -182,14 +182,14 @@ mod tests {
             [(ScramHash::Sha256, ScramHash::Sha512), (ScramHash::Sha512, ScramHash::Sha256)]
         {
             let proof_for = |key: &ApiKey| {
-                Proof::new(billing(), hash, "said".into(), &key.reveal(), Salt::for_principal(&billing()))
+                Proof::new(billing(), hash, "message".into(), &key.reveal(), Salt::for_principal(&billing()))
             };
             let proof = proof_for(&key);
             assert!(verifiers.check(&proof).is_some());
             for wrong in [
                 proof_for(&other),
                 Proof { hash: other_hash, ..proof.clone() },
-                Proof { auth_message: "said again".into(), ..proof.clone() },
+                Proof { auth_message: "other message".into(), ..proof.clone() },
                 Proof { bytes: Vec::new(), ..proof.clone() },
                 Proof { bytes: [&proof.bytes[..], &[0]].concat(), ..proof.clone() },
             ] {

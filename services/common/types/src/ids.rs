@@ -6,7 +6,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-macro_rules! number {
+macro_rules! number_newtype {
     ($(#[$doc:meta])* $name:ident($inner:ty)) => {
         $(#[$doc])*
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -34,66 +34,66 @@ macro_rules! number {
     };
 }
 
-number!(
+number_newtype!(
     /// A region's id. It is assigned at bootstrap or by the catalog, and never reused.
     RegionId(u16)
 );
-number!(
+number_newtype!(
     /// A region's incarnation number, starting at 1. A region gets a new one when it is restored after losing a shard's
     /// majority.
     Incarnation(u16)
 );
-number!(
+number_newtype!(
     /// A node's id. It is unique in the cluster and never reused.
     NodeId(u32)
 );
-number!(
+number_newtype!(
     /// A tenant's id. [`TenantId::DEFAULT`] is created at bootstrap.
     TenantId(u32)
 );
-number!(
+number_newtype!(
     /// A stream's id. It is never reused, so a deleted stream's data cannot be mistaken for another stream's.
     StreamId(u64)
 );
-number!(
+number_newtype!(
     /// A partition number, starting at 0.
     Partition(u32)
 );
-number!(
+number_newtype!(
     /// A shard's number within its origin, starting at 0.
     ShardNo(u16)
 );
-number!(
+number_newtype!(
     /// An event's position in its lane, contiguous from 0.
     Offset(u64)
 );
-number!(
+number_newtype!(
     /// A frame's position in its shard's log, contiguous from 1. 0 means "before the first frame".
     Seq(u64)
 );
-number!(
+number_newtype!(
     /// A leader term in a shard's origin, recorded in frames. It starts at 1 and strictly increases; 0 means that there
     /// has been no leader.
     LogEpoch(u32)
 );
-number!(
+number_newtype!(
     /// A leader term of a shard's replica set in one region. It is used in elections and handshakes, and never recorded
     /// in frames.
     LeaderEpoch(u32)
 );
-number!(
+number_newtype!(
     /// The version of a shard's replica set. It starts at 1 and increases with each membership change.
     SetVersion(u32)
 );
-number!(
+number_newtype!(
     /// The number of times a node has started on its current disk, starting at 1.
     Boot(u64)
 );
-number!(
+number_newtype!(
     /// A producer id, as in Kafka. -1 means that the producer is not idempotent.
     ProducerId(i64)
 );
-number!(
+number_newtype!(
     /// A producer epoch, as in Kafka. -1 means that the producer is not idempotent.
     ProducerEpoch(i16)
 );

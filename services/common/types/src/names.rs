@@ -76,7 +76,7 @@ fn validate(kind: &'static str, name: &str) -> Result<(), NameError> {
     Ok(())
 }
 
-macro_rules! name {
+macro_rules! name_newtype {
     ($(#[$doc:meta])* $name:ident, $kind:literal) => {
         $(#[$doc])*
         #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -131,17 +131,17 @@ macro_rules! name {
     };
 }
 
-name!(
+name_newtype!(
     /// A stream's name, unique in its tenant.
     StreamName,
     "stream"
 );
-name!(
+name_newtype!(
     /// A tenant's name.
     TenantName,
     "tenant"
 );
-name!(
+name_newtype!(
     /// A region's name.
     RegionName,
     "region"

@@ -329,7 +329,7 @@ fn detects_every_kind_of_breaking_change() {
         let (broken, _) = compare(&old, &new);
         assert!(
             broken.iter().any(|fact| fact.starts_with(expected_prefix)),
-            "{description} is not told: {broken:?}"
+            "{description} is not reported: {broken:?}"
         );
     }
 }
@@ -394,7 +394,7 @@ fn reports_additions_as_non_breaking() {
         assert!(broken.is_empty(), "{description} breaks nothing: {broken:?}");
         assert!(
             added.iter().any(|fact| fact.starts_with(expected_prefix)),
-            "{description} is not told: {added:?}"
+            "{description} is not reported: {added:?}"
         );
     }
 }

@@ -261,7 +261,7 @@ mod tests {
         assert_eq!(
             check_sequence(&mut producers, 0, 0, 1),
             SequenceCheck::Expired,
-            "the index was not asked"
+            "the index was not queried"
         );
         producers.load(LANE.0, LANE.1, ProducerId(7), None);
         assert_eq!(check_sequence(&mut producers, 0, 4, 1), SequenceCheck::Expired);
@@ -306,7 +306,7 @@ mod tests {
             "still"
         );
         assert_eq!(check_sequence(&mut producers, 0, 31, 1), SequenceCheck::New);
-        assert_eq!(check_sequence(&mut producers, 1, 0, 1), SequenceCheck::New, "a new epoch begins anew");
+        assert_eq!(check_sequence(&mut producers, 1, 0, 1), SequenceCheck::New, "a new epoch resets the sequence");
     }
 
     #[test]

@@ -309,7 +309,7 @@ mod tests {
         assert_eq!(
             holds.hold_for_mirrors(&index, lane_key, ALL_OFFSETS),
             Ok(Offset(40)),
-            "nobody has said who reads"
+            "the readers are not known yet"
         );
         let read = Arc::new(AtomicU64::new(4));
         let shared_mark = read.clone();

@@ -313,7 +313,7 @@ mod tests {
         assert_eq!(tail.frames_from(Seq(3), 1).unwrap().len(), 1, "but at least one");
         assert!(tail.frames_from(Seq(6), 1 << 20).is_none());
         push(&tail, frame(9));
-        assert!(tail.get(Seq(5)).is_none(), "a gap starts it anew");
+        assert!(tail.get(Seq(5)).is_none(), "a gap resets the cache");
         assert!(tail.get(Seq(9)).is_some());
     }
 

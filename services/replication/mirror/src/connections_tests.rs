@@ -121,7 +121,7 @@ impl Fixture {
             };
             assert!(
                 !self.sources.iter().any(is_fetched_elsewhere),
-                "{shard} is asked for on two connections"
+                "{shard} is fetched on two connections"
             );
         }
         let source = self.sources.get_mut(&id).unwrap_or_else(|| panic!("{effect:?} on {id:?}, not open"));
@@ -535,7 +535,7 @@ fn fault_moves_with_its_shard() {
         fixture.advance(100);
     }
     assert_eq!((fixture.connection_of(1), fixture.status().faults.len()), (ConnectionId::Main, 1));
-    assert!(!fixture.sources[&ConnectionId::Main].fetched.contains_key(&shard), "it is asked for nowhere");
+    assert!(!fixture.sources[&ConnectionId::Main].fetched.contains_key(&shard), "the shard is not fetched");
     assert_eq!(fixture.status().stalled_time, Duration::ZERO, "of what is faulted nothing is awaited");
 }
 

@@ -140,7 +140,7 @@ pub(crate) struct DetachedShard {
     fault: Option<ShardFault>,
 }
 
-/// What a shard waits for.
+/// The state of a mirrored shard's wait for frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WaitState {
     /// No frames are known to be missing, or this node does not mirror the shard.

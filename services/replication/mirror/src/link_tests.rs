@@ -53,7 +53,7 @@ impl Fixture {
     }
 
     fn reject(&mut self, shard: ShardId, reason: RejectReason) -> Vec<LinkEffect> {
-        self.step(LinkInput::Rejected { shard, reason, last_seq: Seq(1), message: "told so".into() })
+        self.step(LinkInput::Rejected { shard, reason, last_seq: Seq(1), message: "rejected".into() })
     }
 
     /// Advances the clock in ticks, and answers pings if `peer_responds`.
@@ -173,7 +173,7 @@ fn appends_frames_in_order_exactly_once() {
     assert!(appended_frames(&fixture.step(foreign_frames)).is_empty(), "another shard's");
     assert!(
         appended_frames(&fixture.receive_frames(&log(shard(5), 1, 1, 10))).is_empty(),
-        "of a shard that nobody asked for"
+        "frames of an unrequested shard are ignored"
     );
     // All credit is refunded: immediately for discarded frames, and on becoming durable for the rest.
     fixture.report_mirror(&a, 6, 6);
@@ -214,7 +214,7 @@ fn divergence_permanently_faults_only_its_shard() {
         assert_eq!(status.state, LinkState::Faulted);
         assert_eq!((status.faults[0].shard, status.faults[0].reason.name()), (shard(0), name));
         assert!(appended_frames(&fixture.receive_frames(&a[5..7])).is_empty(), "nothing is appended");
-        assert_eq!(appended_frames(&fixture.receive_frames(&b[5..7])), b[5..7], "others go on");
+        assert_eq!(appended_frames(&fixture.receive_frames(&b[5..7])), b[5..7], "other shards continue");
         // Nothing clears the fault: not a state report, time, a late message or a new connection.
         assert!(fetches(&fixture.report_mirror(&a, 5, 5)).is_empty());
         fixture.reject(shard(0), RejectReason::Behind);
@@ -273,7 +273,7 @@ fn damaged_source_does_not_count_as_stall() {
         fixture.step(LinkInput::Mark(shard(0), mark(9)));
         fixture.reject(shard(0), RejectReason::Damaged);
         let out = fixture.advance(10_000, true);
-        assert_eq!(reconnects(&out), 0, "another connection mends nothing");
+        assert_eq!(reconnects(&out), 0, "reconnecting would not help");
         assert_eq!(fetches(&out), [(shard(0), 6, chain_at(&a, 5))]);
     }
     fixture.step(LinkInput::Mark(shard(0), mark(9)));
@@ -302,7 +302,7 @@ fn refetches_after_reconnect_once_mirror_end_is_known() {
     assert_eq!(
         appended_frames(&fixture.receive_frames(&a[4..6])),
         a[5..6],
-        "what was asked for is what is taken"
+        "only requested frames are appended"
     );
     assert!(appended_frames(&fixture.receive_frames(&a[5..6])).is_empty());
     fixture.report_mirror(&a, 6, 6);
@@ -444,7 +444,7 @@ fn unanswered_fetch_is_a_stall() {
     fixture.step(LinkInput::Connected);
     fixture.step(LinkInput::Mark(shard(0), mark(9)));
     fixture.step(LinkInput::Mark(shard(1), mark(99)));
-    assert_eq!(reconnects(&fixture.advance(60_000, true)), 0, "it has said so");
+    assert_eq!(reconnects(&fixture.advance(60_000, true)), 0, "the source has sent its marks");
 }
 
 #[test]
@@ -639,7 +639,7 @@ fn stays_with_source_behind_on_past_incarnation() {
         if is_past_incarnation {
             assert!(
                 reconnect_count == 0 && (2..=4).contains(&fetch_count),
-                "turned {reconnect_count} times, asked {fetch_count} times"
+                "{reconnect_count} reconnects, {fetch_count} fetches"
             );
             assert_eq!(fixture.status().state, LinkState::Live);
         } else {
@@ -653,7 +653,7 @@ fn lag_is_known_only_while_source_is_level_with_origin() {
     let a = log(shard(0), 1, 9, 10);
     let mut fixture = Fixture::connected(&[(&a, 5)]);
     let lag = |fixture: &Fixture| (fixture.status().is_lag_known, fixture.status().lag_events);
-    assert_eq!(lag(&fixture), (false, 0), "the source has said nothing yet");
+    assert_eq!(lag(&fixture), (false, 0), "the source has sent nothing yet");
     fixture.step(LinkInput::Mark(shard(0), mark(7)));
     assert_eq!(lag(&fixture), (true, 20));
     fixture.report_mirror(&a, 7, 7);

@@ -237,7 +237,7 @@ mod tests {
                 }
                 SearchStep::Skip(checkpoint, unreachable_regions) => {
                     let last = checkpoint.header.last_seq().0;
-                    assert!(checkpoint.header.seq.0 <= next && next <= last, "the copy can go on behind it");
+                    assert!(checkpoint.header.seq.0 <= next && next <= last, "the mirror can continue after the checkpoint");
                     skipped.push((next, last, unreachable_regions.iter().map(ToString::to_string).collect()));
                     next = last + 1;
                 }
@@ -245,7 +245,7 @@ mod tests {
         }
         assert!(
             queries.values().all(|times| *times <= nodes.len()),
-            "each is asked once for a frame: {queries:?}"
+            "each node is queried once per frame: {queries:?}"
         );
         *missing = search.into_missing();
         (received, queries.values().sum(), skipped)
@@ -298,7 +298,7 @@ mod tests {
             assert_eq!((queries, skipped), (1, vec![(first, first + 8, unreachable_regions())]));
         }
         let (received, _, skipped) = search_for((55, 70), &nodes, missing);
-        assert_eq!(skipped, [(55, 60, unreachable_regions())], "no further than somebody has said");
+        assert_eq!(skipped, [(55, 60, unreachable_regions())], "skips no further than a node reported");
         assert_eq!(received, BTreeSet::from_iter(61..=70));
     }
 }

@@ -4,7 +4,7 @@ use meridian_wire::v1;
 use meridian_wire::v1::backup_service_client::BackupServiceClient;
 use tonic::{Response, Status};
 
-use crate::calls::{all, one};
+use crate::calls::{all_rows, call};
 use crate::client::{Channel, groups};
 use crate::{Admin, SdkError};
 
@@ -41,7 +41,7 @@ impl Admin {
         let stream = v1::StreamRef { tenant: self.client().tenant().await?.into(), stream: String::new() };
         let request =
             v1::ListGroupsRequest { stream: Some(stream), region: region.to_owned(), ..Default::default() };
-        all!(self.group_lists, list_groups, request, groups)
+        all_rows!(self.group_lists, list_groups, request, groups)
     }
 
     /// Returns the settings and progress of a group or work queue in the given region, using this region's mirrors.
@@ -62,7 +62,7 @@ impl Admin {
         };
         let mut merged = v1::GroupState::default();
         loop {
-            let response = one!(self.backups, get_group_state, request)?;
+            let response = call!(self.backups, get_group_state, request)?;
             let state = response.state.unwrap_or_default();
             merged.settings = state.settings;
             merged.handled.extend(state.handled);
@@ -104,11 +104,11 @@ impl Admin {
         let mut redelivered = 0;
         for done in parts.chunks(CHUNK_SIZE) {
             let request = v1::RestoreQueueRequest { done: done.to_vec(), ..template.clone() };
-            redelivered += one!(self.backups, restore_queue, request)?.repeated;
+            redelivered += call!(self.backups, restore_queue, request)?.repeated;
         }
         for jobs in jobs.chunks(CHUNK_SIZE) {
             let request = v1::RestoreQueueRequest { jobs: jobs.to_vec(), ..template.clone() };
-            one!(self.backups, restore_queue, request)?;
+            call!(self.backups, restore_queue, request)?;
         }
         Ok(redelivered)
     }
@@ -120,7 +120,7 @@ impl Admin {
     /// [`SdkError`] if the request fails.
     pub async fn restore_invoice_numbers(&self, invoices: u64, credit_notes: u64) -> Result<bool, SdkError> {
         let request = v1::RestoreInvoiceNumbersRequest { invoices, credit_notes, ..Default::default() };
-        Ok(one!(self.backups, restore_invoice_numbers, request)?.changed)
+        Ok(call!(self.backups, restore_invoice_numbers, request)?.changed)
     }
 
     /// Sets the amounts that another cluster already invoiced to an organisation. Has no effect if the organisation
@@ -139,7 +139,7 @@ impl Admin {
             organisation: organisation.to_owned(),
             opening_balance: Some(balance),
         };
-        one!(self.backups, restore_invoice_numbers, request)?;
+        call!(self.backups, restore_invoice_numbers, request)?;
         Ok(())
     }
 }

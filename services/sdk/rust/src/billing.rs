@@ -6,7 +6,7 @@ use meridian_wire::v1::billing_service_client::BillingServiceClient;
 use meridian_wire::{Message, v1};
 use tonic::{Response, Status};
 
-use crate::calls::{all, one, whole};
+use crate::calls::{all_pages, all_rows, call};
 use crate::client::Channel;
 use crate::{Admin, SdkError};
 
@@ -33,7 +33,7 @@ impl Admin {
     /// [`SdkError`] if the request fails.
     pub async fn start_metering(&self, window: Duration) -> Result<v1::StartMeteringResponse, SdkError> {
         let window_ms = u64::try_from(window.as_millis()).unwrap_or(u64::MAX);
-        one!(self.billing, start_metering, v1::StartMeteringRequest { window_ms })
+        call!(self.billing, start_metering, v1::StartMeteringRequest { window_ms })
     }
 
     /// Returns whether metering is enabled, and the time up to which each region has sealed its usage.
@@ -41,7 +41,7 @@ impl Admin {
     /// # Errors
     /// [`SdkError`] if the request fails.
     pub async fn metering(&self) -> Result<v1::GetMeteringResponse, SdkError> {
-        one!(self.billing, get_metering, v1::GetMeteringRequest {})
+        call!(self.billing, get_metering, v1::GetMeteringRequest {})
     }
 
     /// Creates or replaces an organisation. If `expected_version` is set, the organisation must be at that version;
@@ -55,7 +55,7 @@ impl Admin {
         expected_version: Option<u64>,
     ) -> Result<v1::PutOrganisationResponse, SdkError> {
         let request = v1::PutOrganisationRequest { organisation: Some(organisation), expected_version };
-        one!(self.billing, put_organisation, request)
+        call!(self.billing, put_organisation, request)
     }
 
     /// Lists the organisations that this client can see.
@@ -63,7 +63,7 @@ impl Admin {
     /// # Errors
     /// [`SdkError`] if the request fails.
     pub async fn list_organisations(&self) -> Result<Vec<v1::Organisation>, SdkError> {
-        all!(self.billing, list_organisations, v1::ListOrganisationsRequest::default(), organisations)
+        all_rows!(self.billing, list_organisations, v1::ListOrganisationsRequest::default(), organisations)
     }
 
     /// Returns an organisation, or `None` if it does not exist or this client cannot see it.
@@ -72,7 +72,7 @@ impl Admin {
     /// [`SdkError`] if the request fails.
     pub async fn organisation(&self, name: &str) -> Result<Option<v1::Organisation>, SdkError> {
         let request = v1::ListOrganisationsRequest { name: name.to_owned(), ..Default::default() };
-        let matches = one!(self.billing, list_organisations, request)?.organisations;
+        let matches = call!(self.billing, list_organisations, request)?.organisations;
         Ok(matches.into_iter().find(|organisation| organisation.name == name))
     }
 
@@ -83,7 +83,7 @@ impl Admin {
     /// [`SdkError`] if the request fails.
     pub async fn delete_organisation(&self, name: &str, force: bool) -> Result<bool, SdkError> {
         let request = v1::DeleteOrganisationRequest { name: name.to_owned(), force };
-        Ok(one!(self.billing, delete_organisation, request)?.deleted)
+        Ok(call!(self.billing, delete_organisation, request)?.deleted)
     }
 
     /// Sets the quota of a tenant or principal, replacing all previous limits. Returns `false` if nothing changed.
@@ -92,7 +92,7 @@ impl Admin {
     /// [`SdkError`] if the request fails.
     pub async fn put_quota(&self, quota: v1::Quota) -> Result<bool, SdkError> {
         let request = v1::PutQuotaRequest { quota: Some(quota) };
-        Ok(one!(self.billing, put_quota, request)?.changed)
+        Ok(call!(self.billing, put_quota, request)?.changed)
     }
 
     /// Lists the quotas that match the request, with their usage in the responding region. Fetches every page.
@@ -103,7 +103,7 @@ impl Admin {
         &self,
         request: v1::ListQuotasRequest,
     ) -> Result<v1::ListQuotasResponse, SdkError> {
-        Ok(whole!(self.billing, list_quotas, request, quotas))
+        Ok(all_pages!(self.billing, list_quotas, request, quotas))
     }
 
     /// Removes all limits of a tenant or principal. Returns `false` if it had none.
@@ -111,7 +111,7 @@ impl Admin {
     /// # Errors
     /// [`SdkError`] if the request fails.
     pub async fn delete_quota(&self, request: v1::DeleteQuotaRequest) -> Result<bool, SdkError> {
-        Ok(one!(self.billing, delete_quota, request)?.deleted)
+        Ok(call!(self.billing, delete_quota, request)?.deleted)
     }
 
     /// Creates or replaces a budget.
@@ -120,7 +120,7 @@ impl Admin {
     /// [`SdkError`] if the request fails.
     pub async fn put_budget(&self, budget: v1::Budget) -> Result<v1::PutBudgetResponse, SdkError> {
         let request = v1::PutBudgetRequest { budget: Some(budget) };
-        one!(self.billing, put_budget, request)
+        call!(self.billing, put_budget, request)
     }
 
     /// Lists the budgets that match the request, fetching every page.
@@ -131,7 +131,7 @@ impl Admin {
         &self,
         request: v1::ListBudgetsRequest,
     ) -> Result<Vec<v1::BudgetStanding>, SdkError> {
-        all!(self.billing, list_budgets, request, budgets)
+        all_rows!(self.billing, list_budgets, request, budgets)
     }
 
     /// Deletes a budget. Returns `false` if it did not exist.
@@ -141,7 +141,7 @@ impl Admin {
     pub async fn delete_budget(&self, organisation: &str, name: &str) -> Result<bool, SdkError> {
         let request =
             v1::DeleteBudgetRequest { organisation: organisation.to_owned(), name: name.to_owned() };
-        Ok(one!(self.billing, delete_budget, request)?.deleted)
+        Ok(call!(self.billing, delete_budget, request)?.deleted)
     }
 
     /// Creates a rate card, or a new version of one, from its text. With `dry_run`, only validates the change.
@@ -156,7 +156,7 @@ impl Admin {
         dry_run: bool,
     ) -> Result<v1::PutRateCardResponse, SdkError> {
         let request = v1::PutRateCardRequest { name: name.to_owned(), text: text.to_owned(), dry_run };
-        one!(self.billing, put_rate_card, request)
+        call!(self.billing, put_rate_card, request)
     }
 
     /// Lists the latest version of each rate card that this client can see.
@@ -164,7 +164,7 @@ impl Admin {
     /// # Errors
     /// [`SdkError`] if the request fails.
     pub async fn list_rate_cards(&self) -> Result<Vec<v1::RateCard>, SdkError> {
-        all!(self.billing, list_rate_cards, v1::ListRateCardsRequest::default(), rate_cards)
+        all_rows!(self.billing, list_rate_cards, v1::ListRateCardsRequest::default(), rate_cards)
     }
 
     /// Returns one version of a rate card. Version 0 means the latest.
@@ -173,7 +173,7 @@ impl Admin {
     /// [`SdkError`] if the request fails.
     pub async fn rate_card(&self, name: &str, version: u64) -> Result<Option<v1::RateCard>, SdkError> {
         let request = v1::ListRateCardsRequest { name: name.to_owned(), version, ..Default::default() };
-        let matches = one!(self.billing, list_rate_cards, request)?.rate_cards;
+        let matches = call!(self.billing, list_rate_cards, request)?.rate_cards;
         Ok(matches.into_iter().find(|card| card.name == name))
     }
 
@@ -183,7 +183,7 @@ impl Admin {
     /// [`SdkError`] if the request fails.
     pub async fn delete_rate_card(&self, name: &str) -> Result<bool, SdkError> {
         let request = v1::DeleteRateCardRequest { name: name.to_owned() };
-        Ok(one!(self.billing, delete_rate_card, request)?.deleted)
+        Ok(call!(self.billing, delete_rate_card, request)?.deleted)
     }
 
     /// Returns the usage of a month, fetching every page.
@@ -191,7 +191,7 @@ impl Admin {
     /// # Errors
     /// [`SdkError`], with [`Reason::NotMetered`](crate::Reason::NotMetered) if metering is not enabled.
     pub async fn usage(&self, request: v1::GetUsageRequest) -> Result<v1::GetUsageResponse, SdkError> {
-        Ok(whole!(self.billing, get_usage, request, rows))
+        Ok(all_pages!(self.billing, get_usage, request, rows))
     }
 
     /// Returns the cost of a month, fetching every page.
@@ -199,7 +199,7 @@ impl Admin {
     /// # Errors
     /// [`SdkError`], with [`Reason::NotMetered`](crate::Reason::NotMetered) if metering is not enabled.
     pub async fn cost(&self, request: v1::GetCostRequest) -> Result<v1::GetCostResponse, SdkError> {
-        Ok(whole!(self.billing, get_cost, request, rows))
+        Ok(all_pages!(self.billing, get_cost, request, rows))
     }
 
     /// Returns an invoice, a draft invoice or a credit note. If a format is given, the response also contains the
@@ -214,7 +214,7 @@ impl Admin {
     ) -> Result<v1::GetInvoiceResponse, SdkError> {
         let request =
             v1::GetInvoiceRequest { invoice: Some(invoice), format: format.into(), final_draft: false };
-        one!(self.billing, get_invoice, request)
+        call!(self.billing, get_invoice, request)
     }
 
     /// Like [`invoice`](Self::invoice), but computes the draft as the organisation's final invoice. Nodes of release
@@ -229,7 +229,7 @@ impl Admin {
     ) -> Result<v1::GetInvoiceResponse, SdkError> {
         let request =
             v1::GetInvoiceRequest { invoice: Some(invoice), format: format.into(), final_draft: true };
-        one!(self.billing, get_invoice, request)
+        call!(self.billing, get_invoice, request)
     }
 
     /// Lists the sealed invoices and credit notes that match the request, newest first, without their lines and
@@ -241,7 +241,7 @@ impl Admin {
         &self,
         request: v1::ListInvoicesRequest,
     ) -> Result<Vec<v1::Invoice>, SdkError> {
-        all!(self.billing, list_invoices, request, invoices)
+        all_rows!(self.billing, list_invoices, request, invoices)
     }
 
     /// Seals the invoices of a month. Invoices sealed by an interrupted attempt of this call are reported as already
@@ -253,7 +253,7 @@ impl Admin {
         &self,
         request: v1::SealInvoicesRequest,
     ) -> Result<v1::SealInvoicesResponse, SdkError> {
-        one!(self.billing, seal_invoices, request)
+        call!(self.billing, seal_invoices, request)
     }
 
     /// Credits all or part of a sealed invoice. Repeating the request returns the same credit note.
@@ -264,7 +264,7 @@ impl Admin {
         &self,
         request: v1::CreateCreditNoteRequest,
     ) -> Result<v1::CreateCreditNoteResponse, SdkError> {
-        one!(self.billing, create_credit_note, request)
+        call!(self.billing, create_credit_note, request)
     }
 
     /// Verifies a sealed invoice: a node recomputes it from the first usage frame onwards.
@@ -273,7 +273,7 @@ impl Admin {
     /// [`SdkError`], with [`Reason::BillingNotFound`](crate::Reason::BillingNotFound) if the invoice does not exist.
     pub async fn check_invoice(&self, invoice: v1::InvoiceRef) -> Result<v1::CheckInvoiceResponse, SdkError> {
         let request = v1::CheckInvoiceRequest { invoice: Some(invoice) };
-        one!(self.billing, check_invoice, request)
+        call!(self.billing, check_invoice, request)
     }
 
     /// Returns one page of the usage frames behind an invoice line. The node rereads all usage for each page.
@@ -284,7 +284,7 @@ impl Admin {
         &self,
         request: v1::ListLineFramesRequest,
     ) -> Result<v1::ListLineFramesResponse, SdkError> {
-        one!(self.billing, list_line_frames, request)
+        call!(self.billing, list_line_frames, request)
     }
 
     /// Reports discrepancies between the usage recorded by gateways, logs, regions and invoices. `month` has the form
@@ -294,7 +294,7 @@ impl Admin {
     /// [`SdkError`], with [`Reason::NotMetered`](crate::Reason::NotMetered) if metering is not enabled.
     pub async fn reconciliation(&self, month: &str) -> Result<v1::GetReconciliationResponse, SdkError> {
         let request = v1::GetReconciliationRequest { month: month.to_owned() };
-        one!(self.billing, get_reconciliation, request)
+        call!(self.billing, get_reconciliation, request)
     }
 }
 

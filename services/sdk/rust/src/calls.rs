@@ -1,7 +1,7 @@
 //! Macros for idempotent admin calls. `$admin.$service` is the `Admin` method that retries a call to that service.
 
 /// Makes one call, with retries.
-macro_rules! one {
+macro_rules! call {
     ($admin:ident.$service:ident, $call:ident, $request:expr) => {{
         let request = &$request;
         $admin
@@ -14,25 +14,25 @@ macro_rules! one {
 }
 
 /// Fetches all pages and returns the first response with the other pages' rows appended.
-macro_rules! whole {
+macro_rules! all_pages {
     ($admin:ident.$service:ident, $call:ident, $request:expr, $rows:ident) => {{
         let mut request = $request;
-        let mut whole = $crate::calls::one!($admin.$service, $call, request)?;
-        while !whole.next_page_token.is_empty() {
-            request.page_token = whole.next_page_token;
-            let page = $crate::calls::one!($admin.$service, $call, request)?;
-            whole.$rows.extend(page.$rows);
-            whole.next_page_token = page.next_page_token;
+        let mut merged = $crate::calls::call!($admin.$service, $call, request)?;
+        while !merged.next_page_token.is_empty() {
+            request.page_token = merged.next_page_token;
+            let page = $crate::calls::call!($admin.$service, $call, request)?;
+            merged.$rows.extend(page.$rows);
+            merged.next_page_token = page.next_page_token;
         }
-        whole
+        merged
     }};
 }
 
 /// Fetches all pages and returns only the rows.
-macro_rules! all {
+macro_rules! all_rows {
     ($admin:ident.$service:ident, $call:ident, $request:expr, $rows:ident) => {
-        Ok($crate::calls::whole!($admin.$service, $call, $request, $rows).$rows)
+        Ok($crate::calls::all_pages!($admin.$service, $call, $request, $rows).$rows)
     };
 }
 
-pub(crate) use {all, one, whole};
+pub(crate) use {all_pages, all_rows, call};

@@ -138,7 +138,7 @@ impl Admin {
     pub async fn put_share_group_settings(&self, settings: v1::ShareGroupSettings) -> Result<(), SdkError> {
         let tenant = self.client().tenant().await?.into();
         let request = v1::PutShareGroupSettingsRequest { tenant, settings: Some(settings) };
-        crate::calls::one!(self.call_queue_service, put_share_group_settings, request).map(drop)
+        crate::calls::call!(self.call_queue_service, put_share_group_settings, request).map(drop)
     }
 
     /// Lists the stored settings of the tenant's Kafka share groups.
@@ -148,7 +148,7 @@ impl Admin {
     pub async fn list_share_group_settings(&self) -> Result<Vec<v1::ShareGroupSettings>, SdkError> {
         let tenant = self.client().tenant().await?.into();
         let request = v1::ListShareGroupSettingsRequest { tenant, group: String::new() };
-        Ok(crate::calls::one!(self.call_queue_service, list_share_group_settings, request)?.value.settings)
+        Ok(crate::calls::call!(self.call_queue_service, list_share_group_settings, request)?.value.settings)
     }
 
     async fn call_queue_service<T, F>(

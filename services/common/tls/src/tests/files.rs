@@ -142,9 +142,9 @@ fn reloaded_ca_issues_certificates() {
 fn ca_validity_bounds_issued_certificates() {
     let ca = |from, until| Authority::new("example.com", Validity { from, until }).unwrap();
     let (billing, week) = (Subject::Service("billing".to_owned()), Validity::lasting(7 * DAY));
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let short = ca(ago(DAY), from_now(DAY));
-    let files = short.issue(&billing, week).unwrap().write(folder.path(), "x").unwrap();
+    let files = short.issue(&billing, week).unwrap().write(dir.path(), "x").unwrap();
     let names = CertificateNames::from_file(&files.certificate.unwrap()).unwrap();
     assert!(names.not_after <= short.validity().until && names.not_after > from_now(DAY / 2));
 

@@ -251,7 +251,7 @@ fn read_needs_majority_and_fails_on_fenced_leader() {
     nodes[0].step(Input::Read { request: RequestId(2) });
     deliver_all(&mut nodes, &[1, 2, 3]);
     assert_eq!(nodes[0].confirmed_reads.len(), 1);
-    assert_eq!(nodes[0].replica.leader_epoch(), None, "it has heard that it is over");
+    assert_eq!(nodes[0].replica.leader_epoch(), None, "the old leader stepped down");
 }
 
 #[test]
@@ -373,7 +373,7 @@ fn mirror_leader_yields_to_member_with_more_applied() {
     for frame in &origin[0].volume {
         nodes[1].mirror(frame.clone());
     }
-    assert_eq!(sent_count(&nodes[1]), before + 1, "once the leader has as much, it is asked again");
+    assert_eq!(sent_count(&nodes[1]), before + 1, "the follower retries once the leader has caught up");
     deliver_all(&mut nodes, &[1, 2]);
     assert_eq!(nodes[0].replica.following(), Some((NodeId(2), LeaderEpoch(8))));
     nodes[1] = Node::new(2, ShardKind::Mirror);
@@ -409,7 +409,7 @@ fn leader_matches_lagging_follower_by_index_lookup() {
     nodes[0].outbox.clear();
     let applied_point = LogPoint { seq: Seq(2), epoch: LogEpoch(1), chain: nodes[0].volume[1].header.chain };
     nodes[0].step(Input::PeerMessage { node: NodeId(3), message: probe.clone(), applied_point: None });
-    assert!(nodes[0].outbox.is_empty(), "nothing is said of what cannot be read");
+    assert!(nodes[0].outbox.is_empty(), "no reply if the applied frame is unreadable");
     nodes[0].step(Input::PeerMessage { node: NodeId(3), message: probe, applied_point: Some(applied_point) });
     assert!(matches!(nodes[0].outbox[0].1, Message::Match { attempt: 9, .. }));
 }
@@ -602,7 +602,7 @@ fn replica_in_doubt_probes_again_after_lost_response() {
     nodes[2].receive(NodeId(1), frames);
     nodes[2].sync();
     assert_eq!(nodes[2].volume, nodes[0].volume);
-    assert_eq!(nodes[2].doubts, [Some(Seq(3))], "how far its leader's log went, nobody has said");
+    assert_eq!(nodes[2].doubts, [Some(Seq(3))], "the end of the leader's log is still unknown");
     nodes[2].receive(NodeId(1), Message::NewLeader { epoch });
     deliver_all(&mut nodes, &[1, 3]);
     assert_eq!(nodes[2].doubts, [Some(Seq(3)), None]);
@@ -616,7 +616,7 @@ fn rejoining_replica_is_caught_up_after_applying_missed_frames() {
     nodes[2].elect(1, 1);
     assert!(
         nodes[2].replica.following().is_some() && !nodes[2].replica.is_caught_up(),
-        "it has heard of nothing yet"
+        "the follower is not caught up yet"
     );
     let (_, probe) = nodes[2].outbox.remove(0);
     nodes[0].outbox.clear();

@@ -442,7 +442,7 @@ fn mirror_ignores_frames_requested_in_earlier_epoch() {
     for frame in &origin.frames[1..] {
         mirror.mirror(frame.clone());
     }
-    assert_eq!(mirror.frames, origin.frames, "asked for anew");
+    assert_eq!(mirror.frames, origin.frames, "the frames are fetched again");
 }
 
 #[test]
@@ -517,7 +517,7 @@ fn clears_doubt_of_shard_that_never_had_a_leader() {
         fixture.replica.set_doubt(Seq(stored_frames + 1));
         let out = fixture.step(Input::LatestEpoch { epoch: LeaderEpoch(1), never_led });
         let clears_doubt = |effect: &Effect| matches!(effect, Effect::WriteDoubt { from: None });
-        assert_eq!(out.iter().any(clears_doubt), should_lead, "the volume is told, for it is damaged still");
+        assert_eq!(out.iter().any(clears_doubt), should_lead, "clearing the doubt is persisted, as the volume is still damaged");
         fixture.lead(2, &[1]);
         assert_eq!(
             fixture.replica.leader_epoch().is_some(),

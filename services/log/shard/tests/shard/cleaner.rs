@@ -131,7 +131,7 @@ fn reclaims_expired_events_and_mirrors_skip_them() {
         }
         catch_up_mirror(&process, &mirror_process).await;
         let expected = retained(&process);
-        assert!(contains_all(&mirror_process, &expected), "the copy goes on");
+        assert!(contains_all(&mirror_process, &expected), "the mirror continues");
         process.host.flush_index().await;
         mirror_process.host.flush_index().await;
         (process, mirror_process, expected)
@@ -265,7 +265,7 @@ fn deleted_stream_leaves_no_events_on_disk() {
             disk.contents(&name).is_some_and(|bytes| bytes.windows(200).any(|part| part == [b'.'; 200]))
         };
         let disk = machine.disk.clone();
-        let is_deleted = move |_: &Process| !disk.list().expect("a folder").into_iter().any(&has_events);
+        let is_deleted = move |_: &Process| !disk.list().expect("list files").into_iter().any(&has_events);
         let host = process.host.clone();
         assert!(!is_deleted(&process), "the events are on the disk");
         clean_until(&process, deleted, is_deleted).await;

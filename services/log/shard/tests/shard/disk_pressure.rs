@@ -196,7 +196,7 @@ fn completely_full_disk_recovers_after_trim() {
             let cleaner = tokio::spawn(async move {
                 host.run_cleaner(FAST_CLEANER, retention, DiskFullPolicy::Reject, |_| {}).await
             });
-            wait_until("publishing goes on", || stored.load(Ordering::Relaxed) > last + 20).await;
+            wait_until("publishing resumes", || stored.load(Ordering::Relaxed) > last + 20).await;
             wait_until("there is room again", || !process.host.is_full()).await;
             cleaner.abort();
         };

@@ -475,7 +475,7 @@ fn flipped_bit_is_never_served_and_blocks_shard_only_if_unapplied() {
             }
             let ack = fixture.publish(process, other).await.unwrap_or_else(|e| panic!("seed {seed}: {e}"));
             let before = fixture.acks[other].last().expect("some");
-            assert_eq!(ack.base_offset, before.base_offset.plus(2), "seed {seed}: the other shard goes on");
+            assert_eq!(ack.base_offset, before.base_offset.plus(2), "seed {seed}: the other shard continues");
 
             let reader = process.host.reader();
             wait_for_place(process, local_shard(other as u16), ack.seq).await;

@@ -404,7 +404,7 @@ mod tests {
             matches!(error, Some(KvError::NewerFormat { found, supported: LATEST_FORMAT, .. }) if found == LATEST_FORMAT + 1),
             "{error:?}"
         );
-        assert!(before == contents(dir.path()), "the folder was changed");
+        assert!(before == contents(dir.path()), "the directory was modified");
     }
 
     #[test]
@@ -455,7 +455,7 @@ mod tests {
     }
 
     fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-        let entries = std::fs::read_dir(dir).expect("the folder");
+        let entries = std::fs::read_dir(dir).expect("read the directory");
         let paths = entries.map(|entry| entry.expect("an entry").path());
         paths.map(|path| (path.clone(), std::fs::read(&path).expect("a file"))).collect()
     }

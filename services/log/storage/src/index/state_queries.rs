@@ -160,7 +160,7 @@ mod tests {
         let replica = index();
         apply(&replica, &log[..1]);
         replica.skip(SHARD, &DroppedRun::new(&log[1].header, Timestamp(0)), location(&log[1])).unwrap();
-        assert_eq!(rows(&replica).len(), 3, "it never heard that one is gone");
+        assert_eq!(rows(&replica).len(), 3, "the replica skipped the deletion");
         apply(&replica, &log[2..]);
         assert_eq!(rows(&replica), expected);
     }

@@ -190,7 +190,7 @@ fn truncated_frames_do_not_block_replay_points() {
         volume.release(&[], &[]).expect("roll to a new file");
         replay_points.save_to(&harness.index, false).expect("an index");
         assert_eq!(files_skipped(&harness), files + 1);
-        assert_eq!(replay_points.pending_count(), 0, "those before it are of no use any more");
+        assert_eq!(replay_points.pending_count(), 0, "earlier replay points are obsolete");
     }
 }
 

@@ -171,7 +171,7 @@ fn distinguishes_moved_directory_from_missing_file() {
     std::fs::rename(&original, &moved).unwrap();
     assert_eq!(open_status("one"), Err((ErrorKind::NotFound, true)));
     std::fs::create_dir(&original).unwrap();
-    assert_eq!(open_status("one"), Err((ErrorKind::NotFound, true)), "another folder has its name");
+    assert_eq!(open_status("one"), Err((ErrorKind::NotFound, true)), "the directory was replaced");
     std::fs::remove_dir(&original).unwrap();
     std::fs::rename(&moved, &original).unwrap();
     assert_eq!(open_status("one"), Ok(()));

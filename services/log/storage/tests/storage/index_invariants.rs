@@ -187,7 +187,7 @@ fn retains_last_five_batches_of_highest_epoch() {
     }
     assert_eq!(producer_state(), (1, vec![1, 2, 3, 4, 5]));
     index.apply(shard, &frames[6..8]).expect("frames");
-    assert_eq!(producer_state(), (2, vec![7]), "a higher epoch begins anew");
+    assert_eq!(producer_state(), (2, vec![7]), "a higher epoch resets the state");
     index.apply(shard, &frames[8..]).expect("a frame");
     assert_eq!(producer_state(), (2, vec![7]), "an epoch that was passed changes nothing");
     assert_eq!(index.producer(lane, ProducerId(78)), Ok(None));

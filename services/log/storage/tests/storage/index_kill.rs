@@ -105,7 +105,7 @@ fn flushed_rows_survive_kills() {
             let reported = mark_in(&applied).max(durable);
             assert!(
                 actual.0 <= reported.0 + 30,
-                "{context}: {actual} is applied, {reported} was the last told of"
+                "{context}: {actual} is applied, but the last reported was {reported}"
             );
             lost += u64::from(actual < reported);
             beyond_flush += u64::from(actual > durable);

@@ -120,7 +120,7 @@ fn ignores_invalid_replay_point() {
         ("a file is lost", |harness| harness.disk.lose_file(&file_name(1))),
         ("a header is damaged", |harness| harness.disk.flip_bits(&file_name(1), 9, 1)),
         ("the file to begin at has another header", |harness| {
-            let mut names: Vec<String> = harness.disk.list().expect("a folder");
+            let mut names: Vec<String> = harness.disk.list().expect("list files");
             names.retain(|name| name.ends_with(".rounds"));
             names.iter().skip(1).all(|name| harness.disk.flip_bits(name, 9, 1))
         }),

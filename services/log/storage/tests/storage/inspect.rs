@@ -117,7 +117,7 @@ fn reports_lanes_of_compacted_frames() {
     let lane = frames[0].header.lane();
     assert_eq!(summary(), (vec![(lane, shard(0), Offset(20)..Offset(40))], Seq(1)));
     volume.write_round(&[Entry::Frame(model.next_frame(shard(0), LogEpoch(1), vec![7; 100]))]).unwrap();
-    assert_eq!(summary(), (vec![(lane, shard(0), Offset(20)..Offset(50))], Seq(1)), "and the log goes on");
+    assert_eq!(summary(), (vec![(lane, shard(0), Offset(20)..Offset(50))], Seq(1)), "the log continues");
 }
 
 /// Startup skips files that the index fully covers, but inspection still reports their damage.

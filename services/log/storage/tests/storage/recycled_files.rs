@@ -101,7 +101,7 @@ impl TestLog {
 
     /// Counts the stale rounds in recycled files.
     fn leftover_rounds(&self) -> usize {
-        let names = self.disk.list().expect("a folder");
+        let names = self.disk.list().expect("list files");
         let numbers = names.iter().filter_map(|name| file_number(name));
         let rounds = numbers.flat_map(|number| {
             let bytes = self.disk.contents(&file_name(number)).expect("a file");
@@ -115,9 +115,9 @@ impl TestLog {
 
 /// Inspects the disk as `disk check` does, which must agree with a start.
 fn inspect(disk: &SimDisk) -> Recovered {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("create a directory");
     export_files(disk, dir.path());
-    let inspected = Arc::new(ReadOnlyDisk::open(dir.path()).expect("a folder"));
+    let inspected = Arc::new(ReadOnlyDisk::open(dir.path()).expect("open the directory"));
     let actual = StoredVolume::read(&inspected, &StoredIndex::default(), &|_| {}).expect("inspect volume");
     assert!(actual.contents.corrupt_frames.is_empty());
     actual.full_recovery
@@ -184,7 +184,7 @@ fn log_in_recycled_file() -> (TestLog, u64, Vec<u8>) {
             log.write(&mut volume, PAYLOAD_BYTES).expect("write round");
         }
         log.release(&mut volume).expect("release files");
-        let names = log.disk.list().expect("a folder");
+        let names = log.disk.list().expect("list files");
         let spare_files: BTreeMap<String, Vec<u8>> = names
             .into_iter()
             .filter(|name| name.ends_with("-used"))
@@ -289,7 +289,7 @@ fn erases_leftovers() {
     log.release(&mut volume).expect("release files");
     volume.erase_leftovers().expect("erase leftovers");
     assert_eq!(log.leftover_rounds(), 0);
-    assert!(log.disk.list().expect("a folder").iter().all(|name| !name.ends_with("-used")));
+    assert!(log.disk.list().expect("list files").iter().all(|name| !name.ends_with("-used")));
     log.write(&mut volume, PAYLOAD_BYTES).expect("write round");
     log.disk.lose_power(PowerLoss::KeepNone);
     let (volume, recovered) = log.open();

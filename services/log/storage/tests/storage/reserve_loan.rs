@@ -88,9 +88,9 @@ fn blocked_writes_do_not_use_borrowed_file() {
     let without_loan = writer.rewrite_until_full(&frames[..8], false);
     let with_loan = writer.rewrite_until_full(&frames[..8], true);
     assert!(without_loan.len() < with_loan.len(), "what was left of the last file, and then a whole one");
-    assert!(with_loan.iter().all(|file| *file == with_loan[0]), "only one: the next is to go on in");
-    assert!(is_blocked(&published), "it took what was lent");
-    assert_eq!(writer.handle.release(&[], &[]).unwrap(), Some(vec![]), "there is one to go on in");
+    assert!(with_loan.iter().all(|file| *file == with_loan[0]), "only one file is lent; the next stays in reserve");
+    assert!(is_blocked(&published), "a publish must not use the lent file");
+    assert_eq!(writer.handle.release(&[], &[]).unwrap(), Some(vec![]), "a file is available for further writes");
     assert!(is_blocked(&published), "it took that");
 
     disk.set_capacity(u64::MAX);
@@ -120,7 +120,7 @@ fn borrowed_file_stays_reserved_after_restart() {
     for _ in 0..3 {
         let writer = RunningWriter::start(&disk);
         let published = writer.publish(&frames[writer.next_seq.0 as usize - 1..][..1]);
-        assert!(is_blocked(&published) && writer.handle.is_full(), "it took what was lent");
+        assert!(is_blocked(&published) && writer.handle.is_full(), "a publish must not use the lent file");
         with_loan.extend(writer.rewrite_until_full(&frames[..8], true));
         writer.stop();
     }

@@ -95,7 +95,7 @@ fn build_volume(seed: u64, rng: &mut Rng) -> (Arc<SimDisk>, VolumeModel) {
 fn check_invariant(model: &VolumeModel, recovered: &Recovered, reader: &VolumeReader) -> Result<(), String> {
     for (id, promise) in &model.promises {
         if recovered.promises.get(id) != Some(promise) && !recovered.has_hidden_entries {
-            return Err(format!("{id}: its promise is gone and nothing said"));
+            return Err(format!("{id}: its promise was lost silently"));
         }
     }
     for (id, log) in &model.shards {
@@ -103,7 +103,7 @@ fn check_invariant(model: &VolumeModel, recovered: &Recovered, reader: &VolumeRe
             if log.is_empty() || recovered.has_hidden_entries {
                 continue;
             }
-            return Err(format!("{id} is gone and nothing said"));
+            return Err(format!("{id} was lost silently"));
         };
         let unsure = |seq: Seq| actual.unsure_from.is_some_and(|from| from <= seq);
         for (frame, _) in log {

@@ -37,10 +37,10 @@ enum WriteMode {
 /// Runs each listed test in both write modes.
 macro_rules! test_both_modes {
     ($($test:ident),* $(,)?) => {
-        mod the_thread_writes {
+        mod thread_mode {
             $(#[test] fn $test() { super::$test(super::WriteMode::Thread); })*
         }
-        mod the_inline_writer_writes {
+        mod inline_mode {
             $(#[test] fn $test() { super::$test(super::WriteMode::Inline); })*
         }
     };
@@ -187,7 +187,7 @@ fn failed_sync_stops_writer_without_acknowledging(mode: WriteMode) {
     let third = submit(&fixture.handle, shard(0), vec![Entry::Frame(log[2].clone())]);
     assert_eq!(second.recv_timeout(TIMEOUT), Err(RecvTimeoutError::Disconnected));
     assert_eq!(third.recv_timeout(TIMEOUT), Err(RecvTimeoutError::Disconnected));
-    assert!(fixture.fatal.try_recv().is_err(), "told once");
+    assert!(fixture.fatal.try_recv().is_err(), "the error is reported once");
 }
 
 fn blocks_on_full_disk_and_resumes(mode: WriteMode) {

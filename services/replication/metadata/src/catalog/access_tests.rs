@@ -209,7 +209,7 @@ fn verifies_only_keys_created_with_scram() {
         let proof = Proof::new(
             principal_name(name),
             hash,
-            "said".into(),
+            "message".into(),
             &secret(id).reveal(),
             Salt::for_principal(&billing),
         );

@@ -25,7 +25,7 @@ fn tracks_deletion_until_every_node_acknowledges() {
         origin: Origin::first(RegionId(region)),
     };
     let deletion = catalog.deletion(StreamId(1)).unwrap();
-    assert_eq!((deletion.at, deletion.pending_nodes.len()), (Timestamp(6), 2), "nobody has said anything");
+    assert_eq!((deletion.at, deletion.pending_nodes.len()), (Timestamp(6), 2), "no node has reported yet");
 
     // Region 1 has seen the deletion, and had region 2's events only up to offset 30.
     settle(&mut catalog, &[1], &[(1, 50), (2, 30)]);

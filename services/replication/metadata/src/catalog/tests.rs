@@ -669,7 +669,7 @@ fn records_surviving_data_per_incarnation() {
     assert_eq!(
         row.recovery_targets(shard(us(3)))[0].1,
         Seq(6),
-        "node 1 said nothing of it this time, and holds it still"
+        "node 1 omitted the shard from this report, but still stores it"
     );
     repeated.apply(command_at(9, Change::RemoveNode(NodeId(1)))).unwrap();
     let row = repeated.region(RegionId(1)).unwrap();
@@ -744,7 +744,7 @@ fn node_replaces_one_other_node_of_its_region() {
     assert_eq!(code(&mut catalog, replacement(8, 1)), CatalogErrorCode::NodeChanged, "node 9 does already");
     let Change::RegisterNode(registered) = replacement(9, 1) else { unreachable!() };
     catalog.apply(command_at(9, Change::RegisterNode(NodeRow { replaces: None, ..registered }))).unwrap();
-    assert_eq!(catalog.node(NodeId(9)).unwrap().replaces, Some(NodeId(1)), "once said, it stays");
+    assert_eq!(catalog.node(NodeId(9)).unwrap().replaces, Some(NodeId(1)), "`replaces` is never cleared");
     catalog.apply(command_at(9, Change::RemoveNode(NodeId(1)))).unwrap();
     catalog.apply(command_at(9, replacement(9, 1))).unwrap();
     assert_eq!(code(&mut catalog, replacement(8, 1)), CatalogErrorCode::NodeRemoved);

@@ -145,7 +145,7 @@ fn restores_if_only_a_shard_lost_majority() {
     assert_eq!(required_shard_restore(&catalog, &us, &placement, &set(&[11])), None, "placement empties it");
     let before = placement.clone();
     add(&mut catalog, &mut placement, 22, Some(12));
-    assert_eq!(required_shard_restore(&catalog, &us, &placement, &set(&[11])), None, "node 12 is heard");
+    assert_eq!(required_shard_restore(&catalog, &us, &placement, &set(&[11])), None, "node 12 is reachable");
     let unreachable = set(&[11, 12, 15]);
     assert_eq!(
         required_shard_restore(&catalog, &us, &before, &unreachable),

@@ -179,7 +179,7 @@ impl Simulation {
                 let mirror = &self.sink[usize::from(shard.no.0)];
                 assert!(
                     mark.seq.0 <= mirror.durable.len() as u64,
-                    "seed {}: told durable too early",
+                    "seed {}: reported durable too early",
                     self.seed
                 );
                 self.durable_marks.insert(shard, mark.seq);

@@ -87,12 +87,12 @@ mod tests {
         routes.update(&topology(1), Some(&shard_list(1, 4, Some(3))));
         assert_eq!(leader(&routes), Some(3));
         routes.update(&topology(1), Some(&shard_list(1, 4, None)));
-        assert_eq!(leader(&routes), Some(3), "not every node has heard of it yet");
+        assert_eq!(leader(&routes), Some(3), "a stale report is ignored");
         routes.update(&topology(1), Some(&shard_list(2, 9, Some(2))));
         assert_eq!(leader(&routes), Some(3), "that is a copy of another region's shard");
         routes.update(&topology(1), None);
         assert_eq!(leader(&routes), Some(3));
         routes.update(&topology(2), None);
-        assert_eq!(leader(&routes), None, "a new incarnation begins anew");
+        assert_eq!(leader(&routes), None, "a new incarnation resets the routes");
     }
 }

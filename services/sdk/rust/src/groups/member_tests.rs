@@ -204,8 +204,8 @@ fn stops_delivery_when_session_expires_locally() {
     assert_eq!(fixture.notifications(), [Notification::Lost(vec![Partition(0)])]);
     assert!(fixture.pending_commit().is_empty(), "others may have it");
     let heartbeat = fixture.next_heartbeat();
-    assert!(heartbeat.generation > 0, "by that it is told from a new process that takes its place");
-    assert!(heartbeat.owned.is_empty() && heartbeat.wait == Duration::ZERO, "it joins anew");
+    assert!(heartbeat.generation > 0, "the generation distinguishes it from a replacement process");
+    assert!(heartbeat.owned.is_empty() && heartbeat.wait == Duration::ZERO, "the member rejoins");
     fixture.respond(unanswered.id, 1, &[assigned(0, 1)]);
     assert!(fixture.read_positions().is_empty(), "that answer is too late");
     fixture.respond(heartbeat.id, 3, &[assigned(0, 1)]);

@@ -1,9 +1,9 @@
 //! Step-by-step tests of the publisher's state machine. The randomised tests are in `seeds`.
 
-#[path = "core_elsewhere.rs"]
-mod elsewhere;
-#[path = "core_growth.rs"]
-mod growth;
+#[path = "core_failover.rs"]
+mod failover;
+#[path = "core_repartition.rs"]
+mod repartition;
 #[path = "core_recreated.rs"]
 mod recreated;
 #[path = "core_seeds.rs"]
@@ -409,7 +409,7 @@ fn progress_timeout_stops_publisher_and_reports_unacked_events() {
 fn detects_unresponsive_connection() {
     let mut harness = Harness::ready();
     harness.advance(Duration::from_secs(100));
-    assert!(!harness.core.is_timed_out(harness.now, NODE), "nothing was asked");
+    assert!(!harness.core.is_timed_out(harness.now, NODE), "no request was sent");
     harness.push();
     harness.send();
     harness.advance(Duration::from_secs(39));
@@ -521,9 +521,9 @@ fn abandons_hung_leader_and_ignores_its_late_responses() {
     let old = harness.send_to(NODE);
     assert!(!harness.core.take_leaders_stale());
     harness.advance(Duration::from_millis(300));
-    assert!(harness.core.take_leaders_stale(), "who leads now?");
+    assert!(harness.core.take_leaders_stale(), "the leaders need a refresh");
     harness.advance(Duration::from_millis(200));
-    assert!(!harness.core.take_leaders_stale(), "it was just asked");
+    assert!(!harness.core.take_leaders_stale(), "the leaders were just refreshed");
     harness.move_to(OTHER_NODE);
     harness.advance(Duration::ZERO);
     let new = harness.send_to(OTHER_NODE);

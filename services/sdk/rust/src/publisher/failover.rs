@@ -119,9 +119,11 @@ impl RegionTarget {
 /// The result of probing for a region to fail over to.
 pub(super) enum ProbeResult {
     /// The region in use responded.
-    CurrentReachable,
-    OtherReachable(RegionTarget),
-    NoneReachable,
+    Current,
+    /// Another region responded.
+    Other(RegionTarget),
+    /// No probed region responded.
+    Unreachable,
 }
 
 impl Regions {
@@ -173,11 +175,11 @@ impl Regions {
                 first_reachable(&others, &stream)
             );
             match other {
-                _ if is_current_reachable => ProbeResult::CurrentReachable,
-                Some(target) => ProbeResult::OtherReachable(target),
+                _ if is_current_reachable => ProbeResult::Current,
+                Some(target) => ProbeResult::Other(target),
                 None => {
                     tokio::time::sleep(PROBE_INTERVAL).await;
-                    ProbeResult::NoneReachable
+                    ProbeResult::Unreachable
                 }
             }
         };

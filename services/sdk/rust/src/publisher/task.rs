@@ -198,10 +198,10 @@ async fn send_in_region(
                 }
             }
             probe_result = await_optional(&mut probe) => match probe_result {
-                ProbeResult::CurrentReachable => shared.core.lock().reset_region_timer(shell::now()),
+                ProbeResult::Current => shared.core.lock().reset_region_timer(shell::now()),
                 // Fail over only if the current region made no progress during the probe.
-                ProbeResult::OtherReachable(target) if shared.is_region_lost(regions, shell::now()) => return Some(target),
-                ProbeResult::OtherReachable(_) | ProbeResult::NoneReachable => {}
+                ProbeResult::Other(target) if shared.is_region_lost(regions, shell::now()) => return Some(target),
+                ProbeResult::Other(_) | ProbeResult::Unreachable => {}
             },
             _ = leader_updates.changed() => {}
             () = shared.wake.connector_woken() => {}

@@ -35,7 +35,7 @@ pub struct CredentialFiles {
 }
 
 impl CredentialFiles {
-    /// Resolves relative paths against `folder`.
+    /// Resolves relative paths against `dir`.
     #[must_use]
     pub(super) fn relative_to(self, dir: &Path) -> Self {
         let resolve = |path: Option<PathBuf>| path.map(|path| dir.join(path));

@@ -363,7 +363,7 @@ mod tests {
         assert_eq!(
             credentials(&with_context, &NO_VARS),
             key_credentials("other"),
-            "unless that is asked for"
+            "unless the context is selected explicitly"
         );
 
         let env_key = [("MERIDIAN_API_KEY_FILE", "own")];
@@ -371,10 +371,10 @@ mod tests {
         assert_eq!(
             credentials(&with_context, &env_key),
             key_credentials("other"),
-            "an option goes before the environment, and so does what it names"
+            "an option, and the context that it names, override the environment"
         );
-        with_context.credentials = key("said");
-        assert_eq!(credentials(&with_context, &env_key), key_credentials("said"));
+        with_context.credentials = key("explicit");
+        assert_eq!(credentials(&with_context, &env_key), key_credentials("explicit"));
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! A worker of a queue over real sockets to a fake region, which logs what the worker reports.
+//! Tests of the queue worker, over real sockets to a fake region that records the worker's settlements.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -149,11 +149,11 @@ impl VolumeModel {
                 return Some(format!("{id}: missing {:?}, unsure {:?}", actual.missing, actual.unsure_from));
             }
             if actual.last != log.last().map(|(frame, _)| frame.header) {
-                return Some(format!("{id}: last {:?}, wanted {} frames", actual.last, log.len()));
+                return Some(format!("{id}: last {:?}, expected {} frames", actual.last, log.len()));
             }
             let expected = &log[log.len().min(applied(*id).0 as usize)..];
             if actual.frames.len() != expected.len() {
-                return Some(format!("{id}: {} frames, wanted {}", actual.frames.len(), expected.len()));
+                return Some(format!("{id}: {} frames, expected {}", actual.frames.len(), expected.len()));
             }
             for ((seq, location), (frame, acknowledged)) in actual.frames.iter().zip(expected) {
                 let read = reader.read_expecting(*location, *id, *seq);

@@ -26,7 +26,7 @@ fn elects_first_leader() {
     }
     assert_eq!(harness.leader().unwrap().node, NodeId(by_preference(&[1, 2, 3])[0]));
     let notified: Vec<NodeId> = harness.announcements.iter().map(|(node, _)| *node).collect();
-    assert_eq!(notified, ids(&[1, 2, 3]), "every member is told at once");
+    assert_eq!(notified, ids(&[1, 2, 3]), "every member is notified immediately");
 }
 
 #[test]
@@ -117,7 +117,7 @@ fn first_past_shard_election_waits_for_live_replicas() {
         }
         let alive: Vec<u32> = (1..=3).filter(|node| *node != slow).collect();
         harness.run(1_500, &alive);
-        assert!(harness.leader().is_some(), "who is not heard is not waited for");
+        assert!(harness.leader().is_some(), "the election does not wait for an unreachable node");
 
         let mut harness = started_mirror_election();
         for node in &alive {
@@ -141,7 +141,7 @@ fn draining_node_leads_past_shard_until_others_catch_up() {
         assert_eq!(harness.row().elected, Some(elected), "even when it is to give way");
     }
     harness.run(6_000, &[1, 2, 3]);
-    assert_eq!(harness.epochs_begun(), 3, "it is asked to give way once more");
+    assert_eq!(harness.epochs_begun(), 3, "the leadership transfer is retried");
     for node in 1..=3 {
         harness.promise_intact(node, log_end(1, 9));
     }
@@ -182,7 +182,7 @@ fn discards_promise_after_restart() {
     harness.promise_intact(1, log_end(1, 9));
     harness.boots.insert(1, 2);
     harness.heartbeat(1);
-    assert_eq!(harness.fence_count(1), 2, "asked again at once");
+    assert_eq!(harness.fence_count(1), 2, "the fence is resent immediately");
     harness.promise_intact(2, log_end(1, 5));
     harness.run(100, &[1, 2, 3]);
     assert_eq!(harness.leader(), None);
@@ -259,7 +259,7 @@ fn retries_proposal_only_after_timeout() {
     harness.run(900, &[1, 2, 3]);
     assert_eq!(harness.epochs_begun(), 1);
     harness.run(200, &[1, 2, 3]);
-    assert_eq!(harness.epochs_begun(), 2, "nothing was heard of it");
+    assert_eq!(harness.epochs_begun(), 2, "the proposal is retried after the timeout");
     harness.step(Input::ProposalFailed);
     assert_eq!(harness.epochs_begun(), 2, "a failing group is not hammered");
     harness.run(60, &[]);

@@ -31,7 +31,7 @@ fn creates_desired_shards_on_live_nodes() {
     harness.hold_proposals = true;
     harness.step(Input::DesiredShards((0..20).map(shard).collect()));
     harness.run(400, &[1, 2, 4]);
-    assert_eq!(harness.proposed, [], "node 3 may yet be heard");
+    assert_eq!(harness.proposed, [], "node 3 may still report");
     harness.run(200, &[1, 2, 4]);
     assert_eq!(harness.proposed.len(), 20);
     for change in &harness.proposed {
@@ -155,7 +155,7 @@ fn waits_for_longest_holder_until_removed() {
 fn waits_for_equal_holder_until_timeout() {
     let mut harness = restored_region(&[(5, 9), (6, 9)]);
     harness.run(9_000, &[1, 2, 3, 4, 6]);
-    assert_eq!(initial_sets(&harness)[0], None, "it may have more than it said");
+    assert_eq!(initial_sets(&harness)[0], None, "the node may have more than it reported");
     harness.run(2_000, &[1, 2, 3, 4, 6]);
     let set = initial_sets(&harness)[0].clone().unwrap();
     assert!(set.contains(&NodeId(6)) && !set.contains(&NodeId(5)), "{set:?}");

@@ -101,7 +101,7 @@ fn batches_for_failed_connect_are_not_in_doubt() {
 fn region_is_healthy_while_it_processes_batches() {
     let mut fixture = Harness::ready();
     fixture.advance(Duration::from_secs(50));
-    assert_eq!(fixture.core.unserved_since(), None, "nothing is asked of it");
+    assert_eq!(fixture.core.unserved_since(), None, "no request is pending");
     let start = fixture.now;
     (0..4).for_each(|_| _ = fixture.push());
     let sent = fixture.send();

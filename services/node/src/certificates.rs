@@ -305,7 +305,7 @@ mod tests {
         assert_eq!(
             revoked_flags.by_ref().filter(|revoked| *revoked).count(),
             1,
-            "whoever looks at one is told"
+            "exactly one certificate is reported as revoked"
         );
 
         // Revoking by name also covers a certificate that an older release did not archive.

@@ -1,4 +1,4 @@
-//! The state of the administrative services. Their methods are in the files of their subjects.
+//! Defines [`Admin`], the state of the administrative services. Its methods are in the other modules of this crate.
 
 use std::ops::Deref;
 use std::sync::Arc;

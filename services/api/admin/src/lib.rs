@@ -1,4 +1,7 @@
-//! The administrative services: streams, access control, backups, nodes and shards, and the answers to other nodes' queries.
+//! Implements the administrative gRPC services: streams, access control, cluster operations and backups. Also serves
+//! the queries of other nodes, such as reads of this node's replicas and this region's status report.
+//!
+//! [`admin::Admin`] owns the state of these services.
 
 pub mod access;
 pub mod admin;

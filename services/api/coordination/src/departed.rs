@@ -60,11 +60,11 @@ mod tests {
         assert!(departed.accept_heartbeat(&heartbeat("a", false), now));
         assert!(departed.accept_heartbeat(&heartbeat("a", true), now));
         assert!(!departed.accept_heartbeat(&heartbeat("a", false), now + SESSION_TIMEOUT / 2));
-        assert!(departed.accept_heartbeat(&heartbeat("a", true), now), "it may say twice that it leaves");
-        assert!(departed.accept_heartbeat(&heartbeat("b", false), now), "others stay");
+        assert!(departed.accept_heartbeat(&heartbeat("a", true), now), "a repeated leave is accepted");
+        assert!(departed.accept_heartbeat(&heartbeat("b", false), now), "other members are unaffected");
         assert!(
             departed.accept_heartbeat(&heartbeat("a", false), now + SESSION_TIMEOUT),
-            "nothing is under way for so long"
+            "no heartbeat is delayed for a whole session timeout"
         );
     }
 

@@ -386,7 +386,7 @@ fn accepts_standalone_commit_only_in_empty_group() {
     fixture.poll("a");
     assert!(!fixture.commit_as("", (1, 1), 7));
     assert_eq!(fixture.committed(), [(1, 5, "")]);
-    assert!(fixture.commit("a", 1, 8), "it goes on from there");
+    assert!(fixture.commit("a", 1, 8), "commits continue from there");
 }
 
 #[test]
@@ -439,7 +439,7 @@ fn marks_redelivery_until_rival_region_agrees() {
     assert!(!fixture.apply_votes([Agrees, Agrees]));
     let generation = fixture.group.generation;
     assert!(fixture.apply_votes([Unreachable, Agrees]));
-    assert!(!fixture.group.is_assignment_current("a", generation), "its members are told at once");
+    assert!(!fixture.group.is_assignment_current("a", generation), "members are notified immediately");
     let split_hlc = Hlc::at(fixture.now().time);
     assert_eq!(fixture.redelivery_bounds("a"), (split_hlc, Some(RegionId(2))));
     fixture.advance(SESSION_TIMEOUT / 2);

@@ -1,8 +1,13 @@
-//! How a shard's log keeps groups: the keys of rows, and what is in them. Pure.
+//! Encodes and decodes the rows in which a shard's log stores groups. Performs no I/O.
 //!
-//! A key is kind u8 ‖ tenant u32 ‖ the group's name ‖ 0 ‖ stream u64, and of positions partition u32, all big-endian: kind 0 is the group with its
-//! members ([`v1::StoredGroup`]), kind 1 how far a partition is handled ([`v1::StoredPositions`]). Kinds 2 to 4 are of work queues (`queue/rows.rs`),
-//! kind 5 is of transactions (`transactions.rs`), and kind 6 of Kafka membership (`kafka/stored.rs`).
+//! A key is kind u8 ‖ tenant u32 ‖ group name ‖ 0 ‖ stream u64, followed by partition u32 in a positions row. All integers
+//! are big-endian. The kinds are:
+//!
+//! - 0: a group and its members ([`v1::StoredGroup`])
+//! - 1: the committed positions of a partition ([`v1::StoredPositions`])
+//! - 2 to 4: work queues (`queue/rows.rs`)
+//! - 5: transactions (`transactions.rs`)
+//! - 6: Kafka group membership (`kafka/stored.rs`)
 
 use std::time::{Duration, Instant};
 

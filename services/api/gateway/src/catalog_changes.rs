@@ -1,4 +1,4 @@
-//! Catalog changes. A change that a caller asks for goes through [`Gateway::commit_change`], which returns once every reachable node has
+//! Commits changes to the catalog. A caller's change goes through [`Gateway::commit_change`], which returns once every reachable node has
 //! applied it, so that the caller reads its own write at any node. Background tasks use [`Gateway::propose_change`].
 
 use std::collections::BTreeSet;
@@ -66,7 +66,7 @@ impl Gateway {
     /// Changes the catalog. Other nodes may not have applied the change when this returns.
     ///
     /// # Errors
-    /// As [`Gateway::commit_change`].
+    /// See [`Gateway::commit_change`].
     pub async fn propose_change(&self, change: Change) -> Result<Outcome, ApiError> {
         Ok(self.propose_with_entry_count(change, PROPOSE_TIMEOUT).await?.0)
     }

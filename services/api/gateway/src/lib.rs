@@ -1,6 +1,7 @@
-//! The gateway admits clients and serves their publishes and subscriptions.
+//! Admits clients and serves their publishes and subscriptions.
 //!
-//! It authenticates and authorizes every call, writes the audit log and enforces quotas. It opens no files, and rejects a batch only
+//! [`Gateway`] authenticates and authorizes every call, writes the audit log and enforces quotas. The group, session and
+//! administrative services are separate crates that build on it. This crate opens no files, and rejects a batch only
 //! before the batch has been assigned an offset.
 
 pub mod admission;

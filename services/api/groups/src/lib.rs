@@ -1,4 +1,5 @@
-//! Handles the requests of members, workers and operators for consumer groups and work queues.
+//! Serves consumer groups, work queues and Kafka transactions. [`manager::GroupManager`] drives their state machines,
+//! which are in the coordination crate, and performs their I/O.
 //!
 //! Any node accepts a request and routes it to the group's coordinator, which is the leader of the shard that stores
 //! the group. A response never exposes state that is not committed to the log.

@@ -287,7 +287,7 @@ mod tests {
         let responses =
             vec![partition_data(5, ""), partition_data(5, ""), partition_data(6, ""), partition_data(0, "")];
         let (_, included) = sessions.finish(pending, responses, 0).unwrap();
-        assert_eq!(partitions(&included), [3], "a new one is told of once");
+        assert_eq!(partitions(&included), [3], "a new partition is reported once");
 
         let forgotten = vec![partition_key("orders", 0), partition_key("orders", 1)];
         let pending = sessions.start(SessionRequest { forgotten, ..session_request(7, 3, &[]) }).unwrap();
@@ -327,7 +327,7 @@ mod tests {
         let mut sessions = open_session(&[(0, 5)]);
         let pending = sessions.start(session_request(7, FINAL_EPOCH, &[(0, 5)])).unwrap();
         let (id, included) = sessions.finish(pending, vec![partition_data(5, "")], 9).unwrap();
-        assert_eq!((id, partitions(&included)), (0, vec![0]), "all is said that was asked for");
+        assert_eq!((id, partitions(&included)), (0, vec![0]), "all requested partitions are included");
         assert!(sessions.0.is_none());
 
         let mut sessions = open_session(&[(0, 5)]);

@@ -1,4 +1,4 @@
-//! Remembers which clients were told of a gap, or of a stalled or skipped transaction.
+//! Remembers which clients were notified of a gap, or of a stalled or skipped transaction.
 //!
 //! Kafka's only way to report missing offsets is OFFSET_OUT_OF_RANGE, and its logs have no gaps in the middle. A consumer with
 //! `auto.offset.reset=earliest` would go back to the start of the partition, read up to the gap again, and loop. So the next offset

@@ -1,6 +1,6 @@
-//! The Kafka listener, which implements the Kafka protocol on top of Meridian's streams and groups.
+//! Implements the Kafka protocol on top of Meridian's streams and groups. The node provides the [`Backend`].
 //!
-//! Requests become [`Backend`] calls on behalf of the authenticated client. Batches pass through unchanged unless their
+//! Requests become backend calls on behalf of the authenticated client. Batches pass through unchanged unless their
 //! topic sets a codec. This crate does not know where events are stored and leaves all authorization to the backend.
 
 mod backend;

@@ -1,6 +1,6 @@
 //! Builds the overview of all regions from the status reports of nodes and regions.
 //!
-//! Stale data is marked as such and unknown data is omitted. This module makes no calls and reads no clock.
+//! Stale data is marked as such and unknown data is omitted. This crate makes no calls and reads no clock.
 
 mod disk;
 mod history;

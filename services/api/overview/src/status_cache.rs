@@ -118,7 +118,7 @@ mod tests {
         assert_eq!(
             (cache.start_query(T(16_199)), cache.start_query(T(16_200)).is_some()),
             (None, true),
-            "whoever asked is gone"
+            "the previous query was abandoned"
         );
     }
 

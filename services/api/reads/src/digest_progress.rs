@@ -82,7 +82,7 @@ mod tests {
         assert_eq!(
             progress.take_update(),
             Some(DigestTotals { events: 4, bytes: 40 }),
-            "it begins anew elsewhere"
+            "the digest restarts on another node"
         );
     }
 }

@@ -1,4 +1,4 @@
-//! Decides where a read of a lane meets a gap, and which other region fills it. Pure.
+//! Finds the gaps that a lane read reaches, and chooses the region that fills each. Performs no I/O.
 
 use meridian_storage::index::TransactionStatus;
 use meridian_types::{Offset, RegionName};

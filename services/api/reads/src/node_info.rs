@@ -1,4 +1,4 @@
-//! The gateway's interface to its node's settings, disk and metrics. The gateway opens no files itself.
+//! The interface through which the API services, which open no files, read the node's settings, disk usage and metrics.
 
 use std::io;
 

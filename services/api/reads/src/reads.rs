@@ -1,4 +1,4 @@
-//! The state of the read service. Its methods are in the files of their subjects.
+//! Defines [`Reads`], the state of the read service. Its methods are in the other modules of this crate.
 
 use std::ops::Deref;
 use std::sync::Arc;

@@ -193,7 +193,7 @@ mod tests {
                 .reader_start(lane, Offset(start))
                 .0
         };
-        assert_eq!(reader_start(40, 0, None), 20, "it is told of all that was dropped up to here");
+        assert_eq!(reader_start(40, 0, None), 20, "all drops up to here are reported");
         assert_eq!(reader_start(40, 0, Some(35)), 20, "also where another region has a part");
         assert_eq!(reader_start(40, 0, Some(5)), 5);
         assert_eq!(reader_start(50, 0, None), 50, "retention has gone on behind them");

@@ -55,7 +55,7 @@ impl Reads {
         Ok(parts.concat())
     }
 
-    /// Like [`Gateway::read_rows`], but includes every change that this region acknowledged before the call. A shard
+    /// Like [`Reads::read_rows`], but includes every change that this region acknowledged before the call. A shard
     /// without a confirmed leader is read from any replica, so the call also works without a majority.
     pub async fn confirmed_rows(
         &self,

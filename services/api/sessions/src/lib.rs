@@ -1,5 +1,5 @@
-//! The gateway's interface for clients of other protocols, such as Kafka. The protocols themselves are implemented in
-//! other crates.
+//! Authenticated sessions through which a node serves protocols other than gRPC, such as Kafka. A [`ProtocolSession`]
+//! publishes, reads and reaches the group coordinators on behalf of one client. Wire formats are in other crates.
 //!
 //! These clients pass the same authentication, authorization and memory budgets as native clients, and get the same
 //! results.

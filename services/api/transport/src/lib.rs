@@ -1,6 +1,7 @@
-//! Client connections: HTTP/2 handling, and accounting of request and response bytes against the node's memory budgets.
+//! Accepts client connections, serves HTTP/2, and counts request and response bytes against the node's memory budgets.
+//! Also defines the node's Prometheus metrics and the pagination of list responses.
 //!
-//! This layer knows nothing about a call except how large its messages may be.
+//! The HTTP/2 layer knows nothing about a call except how large its messages may be.
 
 pub mod byte_budget;
 pub mod call_limits;

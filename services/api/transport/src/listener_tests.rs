@@ -203,7 +203,7 @@ async fn reset_frees_unread_response_and_spares_other_calls() {
     assert!(all_dropped.try_recv().is_err_and(|error| error == mpsc::error::TryRecvError::Empty), "held");
     reset.reset_now();
     assert_eq!(tokio::time::timeout(TIMEOUT, all_dropped.recv()).await, Ok(None), "all of it is given back");
-    assert_eq!(fixture.request("/other").await.status(), 200, "other calls go on");
+    assert_eq!(fixture.request("/other").await.status(), 200, "other calls continue");
     let error = loop {
         match response.data().await.expect("no end") {
             Ok(part) => response.flow_control().release_capacity(part.len()).unwrap(),

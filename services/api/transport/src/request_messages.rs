@@ -53,7 +53,7 @@ impl RequestMessages {
     /// Takes the oldest message.
     ///
     /// # Errors
-    /// Fails if the queue is empty, which means that the request bypassed [`crate::transport::metering`].
+    /// Fails if the queue is empty, which means that the request bypassed [`crate::metering`].
     pub fn next(&self) -> Result<RequestMessage, ApiError> {
         let message = self.0.lock().messages.pop_front();
         message.ok_or_else(|| ApiError::new(Reason::Internal, "a request bypassed the metering layer"))

@@ -102,7 +102,7 @@ mod tests {
         let reset = ResetHandle::default();
         let (mut body, is_retained) = body(&reset);
         tokio::time::sleep(10 * DRAIN_TIMEOUT).await;
-        assert!(is_retained(), "the answer goes on");
+        assert!(is_retained(), "the response continues");
         reset.set_drain_timeout(DRAIN_TIMEOUT);
         tokio::time::sleep(DRAIN_TIMEOUT / 2).await;
         assert!(is_retained());

@@ -17,7 +17,7 @@ pub const MAX_TRACE_QUEUE_BYTES: usize = 16 << 20;
 /// URL path for OTLP spans over HTTP.
 const TRACES_PATH: &str = "/v1/traces";
 
-/// `[telemetry]`: spans of sampled events, for a collector that speaks OTLP. OpenTelemetry's variables (`OTEL_…`) go before what is said here.
+/// `[telemetry]`: exports spans of sampled events to an OTLP collector. The `OTEL_…` environment variables take precedence.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct TelemetrySection {

@@ -416,7 +416,7 @@ fn derives_advertised_kafka_address() {
     let text = VALID_CONFIG.replace("[listen]", &format!("[listen]\n{exposed}"));
     assert!(
         parse(&format!("{text}\n[tls]\n{CLIENT_TLS}")).unwrap().auth.required,
-        "they are asked who they are"
+        "clients must authenticate"
     );
 }
 

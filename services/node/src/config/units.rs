@@ -122,7 +122,7 @@ impl fmt::Display for Span {
     }
 }
 
-macro_rules! strings {
+macro_rules! impl_string_conversions {
     ($name:ident) => {
         impl TryFrom<String> for $name {
             type Error = UnitError;
@@ -140,8 +140,8 @@ macro_rules! strings {
     };
 }
 
-strings!(ByteSize);
-strings!(Span);
+impl_string_conversions!(ByteSize);
+impl_string_conversions!(Span);
 
 #[cfg(test)]
 mod tests {

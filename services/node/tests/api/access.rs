@@ -224,7 +224,7 @@ async fn revocation_ends_idle_and_busy_streams() {
         assert_eq!(reasons, (expected, expected, expected), "{name}");
         assert!(start.elapsed() < REVOCATION_TIMEOUT, "{name}: {:?}", start.elapsed());
     }
-    assert!(!busy.is_finished(), "others go on");
+    assert!(!busy.is_finished(), "other clients are unaffected");
     busy.abort();
 }
 

@@ -31,12 +31,12 @@ price = 0.01
 struct Caller<'a>(&'a TestNode, Option<&'a str>);
 
 /// Calls a `BillingService` method with a request built from these fields.
-macro_rules! ask {
-    ($who:expr, $method:ident, $request:ident { $($field:ident $(: $value:expr)?),* $(,)? }) => {{
+macro_rules! rpc {
+    ($caller:expr, $method:ident, $request:ident { $($field:ident $(: $value:expr)?),* $(,)? }) => {{
         #[allow(clippy::needless_update)]
         let request = v1::$request { $($field $(: $value)?,)* ..Default::default() };
-        let answer = BillingServiceClient::new($who.0.channel.clone()).$method($who.request(request)).await;
-        answer.map(tonic::Response::into_inner).map_err(api_error)
+        let result = BillingServiceClient::new($caller.0.channel.clone()).$method($caller.request(request)).await;
+        result.map(tonic::Response::into_inner).map_err(api_error)
     }};
 }
 
@@ -77,27 +77,27 @@ impl Caller<'_> {
 
     /// Starts metering, creates the rate card `list`, and returns the current month.
     async fn start_metering(self) -> String {
-        assert!(ask!(self, start_metering, StartMeteringRequest { window_ms: 1000 }).unwrap().started);
+        assert!(rpc!(self, start_metering, StartMeteringRequest { window_ms: 1000 }).unwrap().started);
         assert!(self.put_rate_card("list", RATE_CARD).await.unwrap().changed);
-        let month = ask!(self, get_usage, GetUsageRequest {}).unwrap().month;
+        let month = rpc!(self, get_usage, GetUsageRequest {}).unwrap().month;
         assert_eq!(month, "2026-06", "the node must run on MidMonthClock");
         month
     }
 
     async fn put_rate_card(self, name: &str, text: &str) -> Result<v1::PutRateCardResponse, ApiError> {
-        ask!(self, put_rate_card, PutRateCardRequest { name: name.into(), text: text.into() })
+        rpc!(self, put_rate_card, PutRateCardRequest { name: name.into(), text: text.into() })
     }
 
     async fn put_organisation(
         self,
         organisation: v1::Organisation,
     ) -> Result<v1::PutOrganisationResponse, ApiError> {
-        ask!(self, put_organisation, PutOrganisationRequest { organisation: Some(organisation) })
+        rpc!(self, put_organisation, PutOrganisationRequest { organisation: Some(organisation) })
     }
 
     async fn seal_early(self, month: &str, organisation: &str) -> Result<v1::SealInvoicesResponse, ApiError> {
         let (month, organisation) = (month.into(), organisation.into());
-        ask!(self, seal_invoices, SealInvoicesRequest { month, organisation, early: true })
+        rpc!(self, seal_invoices, SealInvoicesRequest { month, organisation, early: true })
     }
 
     async fn create_tenant(self, name: &str) {
@@ -124,7 +124,7 @@ impl Caller<'_> {
         self.0.events().publish(self.request(request)).await.unwrap();
         let mut bytes = None;
         wait_until("the event is metered", async || {
-            let rows = ask!(self, get_usage, GetUsageRequest { tenant: tenant.into() }).unwrap().rows;
+            let rows = rpc!(self, get_usage, GetUsageRequest { tenant: tenant.into() }).unwrap().rows;
             bytes = rows.first().and_then(|row| row.counted.get("ingress")?.parse().ok());
             bytes.is_some()
         })
@@ -146,29 +146,29 @@ async fn seals_verifies_and_credits_invoice() {
         (true, Some((1, 1)))
     );
     assert!(!caller.put_organisation(acme).await.unwrap().changed);
-    ask!(caller, put_budget, PutBudgetRequest { budget: budget("acme", "1") }).unwrap();
+    rpc!(caller, put_budget, PutBudgetRequest { budget: budget("acme", "1") }).unwrap();
     let bytes = caller.generate_usage("default").await;
     assert!(bytes > 500, "{bytes}");
 
-    let draft = ask!(caller, get_invoice, GetInvoiceRequest { invoice: current_invoice("acme") })
+    let draft = rpc!(caller, get_invoice, GetInvoiceRequest { invoice: current_invoice("acme") })
         .unwrap()
         .invoice
         .unwrap();
     assert_eq!((draft.number.as_str(), cents(&draft.total)), ("", bytes));
-    let cost = ask!(caller, get_cost, GetCostRequest { by: "team".into() }).unwrap();
+    let cost = rpc!(caller, get_cost, GetCostRequest { by: "team".into() }).unwrap();
     assert_eq!((cost.rows[0].key.as_str(), cents(&cost.rows[0].amount), cost.sealed), ("shop", bytes, false));
-    let status = &ask!(caller, list_budgets, ListBudgetsRequest {}).unwrap().budgets[0];
+    let status = &rpc!(caller, list_budgets, ListBudgetsRequest {}).unwrap().budgets[0];
     assert_eq!((cents(&status.spent), status.reached), (bytes, 100));
     let series = "meridian_budget_reached_ratio{organisation=\"acme\",budget=\"all\"} 1";
     wait_until("the clerk shows the budget", async || node.http("GET", "/metrics").await.contains(series))
         .await;
     assert_eq!(node.metric("meridian_usage_unpriced_organisations").await, 0);
 
-    let unbilled = ask!(caller, delete_organisation, DeleteOrganisationRequest { name: "acme".into() });
+    let unbilled = rpc!(caller, delete_organisation, DeleteOrganisationRequest { name: "acme".into() });
     assert_reason(unbilled, Reason::MonthOpen, "cost that is not billed");
-    let open = ask!(caller, seal_invoices, SealInvoicesRequest { month: month.clone() });
+    let open = rpc!(caller, seal_invoices, SealInvoicesRequest { month: month.clone() });
     assert_eq!(assert_reason(open, Reason::MonthOpen, "the present month").metadata["region"], "us");
-    let replayed = ask!(caller, check_invoice, CheckInvoiceRequest { invoice: current_invoice("acme") });
+    let replayed = rpc!(caller, check_invoice, CheckInvoiceRequest { invoice: current_invoice("acme") });
     assert_reason(replayed, Reason::MonthOpen, "a draft");
 
     let summary = caller.seal_early(&month, "").await.unwrap().sealed.remove(0);
@@ -177,11 +177,11 @@ async fn seals_verifies_and_credits_invoice() {
     assert_eq!((again.sealed.len(), again.sealed_before), (0, vec![summary.number.clone()]));
     let (final_month, organisation) = (month.clone(), "acme".into());
     let as_final =
-        ask!(caller, seal_invoices, SealInvoicesRequest { final_month, organisation, early: true });
+        rpc!(caller, seal_invoices, SealInvoicesRequest { final_month, organisation, early: true });
     assert_reason(as_final, Reason::MonthSealed, "a month that is sealed, and not as final");
     let invoice = invoice_by_number(&summary.number);
     let fetched =
-        ask!(caller, get_invoice, GetInvoiceRequest { invoice: invoice.clone(), format: Format::Pdf.into() })
+        rpc!(caller, get_invoice, GetInvoiceRequest { invoice: invoice.clone(), format: Format::Pdf.into() })
             .unwrap();
     assert!(
         fetched.file.starts_with(b"%PDF") && fetched.file_name == "INV-000001.pdf",
@@ -191,22 +191,22 @@ async fn seals_verifies_and_credits_invoice() {
     let sealed = fetched.invoice.unwrap();
     assert_eq!((&sealed.digest, cents(&sealed.total)), (&summary.digest, bytes));
 
-    let checked = ask!(caller, check_invoice, CheckInvoiceRequest { invoice: invoice.clone() }).unwrap();
+    let checked = rpc!(caller, check_invoice, CheckInvoiceRequest { invoice: invoice.clone() }).unwrap();
     assert_eq!((checked.differences, checked.replayed_digest), (vec![], summary.digest));
     let line = sealed.lines.iter().find(|line| line.meter == "ingress").unwrap().number;
     let explained =
-        ask!(caller, list_line_frames, ListLineFramesRequest { invoice: invoice.clone(), line }).unwrap();
+        rpc!(caller, list_line_frames, ListLineFramesRequest { invoice: invoice.clone(), line }).unwrap();
     assert_eq!(
         explained.frames.iter().map(|frame| frame.counted.parse::<i64>().unwrap()).sum::<i64>(),
         bytes
     );
     let no_line =
-        ask!(caller, list_line_frames, ListLineFramesRequest { invoice: invoice.clone(), line: 99 });
+        rpc!(caller, list_line_frames, ListLineFramesRequest { invoice: invoice.clone(), line: 99 });
     assert_reason(no_line, Reason::BillingNotFound, "no such line");
 
     let credit = async |amount: &str| {
         let (invoice, amount, reason) = (summary.number.clone(), amount.into(), "an outage".into());
-        ask!(caller, create_credit_note, CreateCreditNoteRequest { invoice, amount, reason })
+        rpc!(caller, create_credit_note, CreateCreditNoteRequest { invoice, amount, reason })
     };
     for created in [true, false] {
         let response = credit("1.00").await.unwrap();
@@ -217,12 +217,12 @@ async fn seals_verifies_and_credits_invoice() {
         );
     }
     assert_reason(credit(&sealed.total).await, Reason::InvalidArgument, "more than is left");
-    assert_eq!(ask!(caller, get_invoice, GetInvoiceRequest { invoice }).unwrap().credit_notes.len(), 1);
-    let first = ask!(caller, list_invoices, ListInvoicesRequest { page_size: 1 }).unwrap();
+    assert_eq!(rpc!(caller, get_invoice, GetInvoiceRequest { invoice }).unwrap().credit_notes.len(), 1);
+    let first = rpc!(caller, list_invoices, ListInvoicesRequest { page_size: 1 }).unwrap();
     let rest =
-        ask!(caller, list_invoices, ListInvoicesRequest { page_token: first.next_page_token }).unwrap();
+        rpc!(caller, list_invoices, ListInvoicesRequest { page_token: first.next_page_token }).unwrap();
     assert_eq!([&first.invoices[0].number, &rest.invoices[0].number], ["CN-000001", "INV-000001"]);
-    let reconciliation = ask!(caller, get_reconciliation, GetReconciliationRequest {}).unwrap();
+    let reconciliation = rpc!(caller, get_reconciliation, GetReconciliationRequest {}).unwrap();
     assert!(reconciliation.sums.iter().any(|sum| sum.check == "invoices"), "{reconciliation:?}");
     assert!(reconciliation.differences.iter().all(|difference| !difference.alarm), "{reconciliation:?}");
 
@@ -238,12 +238,12 @@ async fn seals_verifies_and_credits_invoice() {
         caller.put_rate_card("list", &format!("{RATE_CARD}\n[[period]]\nfrom = 2999-01-01\n")).await.unwrap();
     assert_eq!(later.rate_card.unwrap().version, 2);
     let before =
-        ask!(caller, list_rate_cards, ListRateCardsRequest { name: "list".into(), version: 1 }).unwrap();
+        rpc!(caller, list_rate_cards, ListRateCardsRequest { name: "list".into(), version: 1 }).unwrap();
     assert_eq!(before.rate_cards[0].text, RATE_CARD);
     let deleted =
-        ask!(caller, delete_organisation, DeleteOrganisationRequest { name: "acme".into(), force: true });
+        rpc!(caller, delete_organisation, DeleteOrganisationRequest { name: "acme".into(), force: true });
     assert!(deleted.unwrap().deleted);
-    assert_eq!(ask!(caller, list_invoices, ListInvoicesRequest {}).unwrap().invoices.len(), 2, "they stay");
+    assert_eq!(rpc!(caller, list_invoices, ListInvoicesRequest {}).unwrap().invoices.len(), 2, "they stay");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -268,8 +268,8 @@ async fn concurrent_seals_number_each_invoice_once() {
     numbers.sort();
     assert_eq!(numbers, (1..=10).map(|count| format!("INV-{count:06}")).collect::<Vec<_>>());
     for caller in [caller_at(0), caller_at(1)] {
-        assert_eq!(ask!(caller, list_invoices, ListInvoicesRequest {}).unwrap().invoices.len(), 10);
-        assert_eq!(ask!(caller, get_metering, GetMeteringRequest {}).unwrap().regions.len(), 2);
+        assert_eq!(rpc!(caller, list_invoices, ListInvoicesRequest {}).unwrap().invoices.len(), 10);
+        assert_eq!(rpc!(caller, get_metering, GetMeteringRequest {}).unwrap().regions.len(), 2);
     }
 }
 
@@ -284,7 +284,7 @@ async fn does_not_seal_unmirrored_usage() {
     eu.wait_stopped().await;
     let frames = async || {
         let response =
-            ask!(caller, get_invoice, GetInvoiceRequest { invoice: current_invoice("acme") }).unwrap();
+            rpc!(caller, get_invoice, GetInvoiceRequest { invoice: current_invoice("acme") }).unwrap();
         response.invoice.unwrap().cut.unwrap().lanes.iter().map(|lane| lane.end).sum::<u64>()
     };
     // The first increase may come from eu's last frames.
@@ -294,14 +294,14 @@ async fn does_not_seal_unmirrored_usage() {
     }
     let error = assert_reason(caller.seal_early(&month, "acme").await, Reason::NotReady, "eu is away");
     assert!(error.message.contains("only us has all"), "{error}");
-    assert_eq!(ask!(caller, list_invoices, ListInvoicesRequest {}).unwrap().invoices, []);
+    assert_eq!(rpc!(caller, list_invoices, ListInvoicesRequest {}).unwrap().invoices, []);
 
     eu.restart().await;
     wait_until("eu has the usage, and the month is sealed", async || {
         caller.seal_early(&month, "acme").await.is_ok()
     })
     .await;
-    assert_eq!(ask!(caller, list_invoices, ListInvoicesRequest {}).unwrap().invoices.len(), 1);
+    assert_eq!(rpc!(caller, list_invoices, ListInvoicesRequest {}).unwrap().invoices.len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -330,10 +330,10 @@ async fn owners_and_viewers_see_only_own_billing() {
     for quota in
         [quota("default", "", Some(5)), quota("other", "", Some(5)), quota("", "service:viewer", None)]
     {
-        ask!(finance, put_quota, PutQuotaRequest { quota }).unwrap();
+        rpc!(finance, put_quota, PutQuotaRequest { quota }).unwrap();
     }
-    ask!(finance, put_budget, PutBudgetRequest { budget: budget("rival", "5") }).unwrap();
-    ask!(boss, put_budget, PutBudgetRequest { budget: budget("acme", "5") }).unwrap();
+    rpc!(finance, put_budget, PutBudgetRequest { budget: budget("rival", "5") }).unwrap();
+    rpc!(boss, put_budget, PutBudgetRequest { budget: budget("acme", "5") }).unwrap();
     for tenant in ["default", "other"] {
         root.generate_usage(tenant).await;
     }
@@ -344,45 +344,45 @@ async fn owners_and_viewers_see_only_own_billing() {
         (boss, &["acme"], &["list"], &["default"], 1),
         (viewer, &[], &[], &["other"], 2),
     ] {
-        let rows = ask!(caller, list_organisations, ListOrganisationsRequest {}).unwrap().organisations;
+        let rows = rpc!(caller, list_organisations, ListOrganisationsRequest {}).unwrap().organisations;
         assert!(rows.iter().map(|row| &row.name).eq(organisations), "{rows:?}");
-        let rows = ask!(caller, list_budgets, ListBudgetsRequest { without_spend: true }).unwrap().budgets;
+        let rows = rpc!(caller, list_budgets, ListBudgetsRequest { without_spend: true }).unwrap().budgets;
         assert!(
             rows.iter().map(|row| &row.budget.as_ref().unwrap().organisation).eq(organisations),
             "{rows:?}"
         );
-        let rows = ask!(caller, list_invoices, ListInvoicesRequest {}).unwrap().invoices;
+        let rows = rpc!(caller, list_invoices, ListInvoicesRequest {}).unwrap().invoices;
         assert!(rows.iter().rev().map(|row| &row.organisation).eq(organisations), "{rows:?}");
-        assert_eq!(ask!(caller, get_cost, GetCostRequest {}).unwrap().rows.len(), organisations.len());
-        let rows = ask!(caller, list_rate_cards, ListRateCardsRequest {}).unwrap().rate_cards;
+        assert_eq!(rpc!(caller, get_cost, GetCostRequest {}).unwrap().rows.len(), organisations.len());
+        let rows = rpc!(caller, list_rate_cards, ListRateCardsRequest {}).unwrap().rate_cards;
         assert!(rows.iter().map(|row| &row.name).eq(cards), "{rows:?}");
-        let rows = ask!(caller, get_usage, GetUsageRequest { by: vec!["tenant".into()] }).unwrap().rows;
+        let rows = rpc!(caller, get_usage, GetUsageRequest { by: vec!["tenant".into()] }).unwrap().rows;
         assert!(rows.iter().map(|row| &row.keys[0]).eq(tenants), "{rows:?}");
-        assert_eq!(ask!(caller, list_quotas, ListQuotasRequest {}).unwrap().quotas.len(), quotas);
+        assert_eq!(rpc!(caller, list_quotas, ListQuotasRequest {}).unwrap().quotas.len(), quotas);
     }
 
     let checked =
-        ask!(boss, check_invoice, CheckInvoiceRequest { invoice: invoice_by_number("INV-000001") }).unwrap();
+        rpc!(boss, check_invoice, CheckInvoiceRequest { invoice: invoice_by_number("INV-000001") }).unwrap();
     assert_eq!(checked.replayed_digest, checked.sealed_digest);
     // Another organisation's data gives the same error as data that does not exist.
     let denied =
         |result: Result<(), ApiError>| assert_reason(result, Reason::PermissionDenied, "another's").message;
-    let get_error = async |invoice| denied(ask!(boss, get_invoice, GetInvoiceRequest { invoice }).map(drop));
+    let get_error = async |invoice| denied(rpc!(boss, get_invoice, GetInvoiceRequest { invoice }).map(drop));
     assert_eq!(
         get_error(invoice_by_number("INV-000002")).await,
         get_error(invoice_by_number("INV-000009")).await
     );
     assert_eq!(get_error(current_invoice("rival")).await, get_error(current_invoice("nobody")).await);
     let usage_of = async |tenant: &str| {
-        let usage = ask!(boss, get_usage, GetUsageRequest { tenant: tenant.into() });
+        let usage = rpc!(boss, get_usage, GetUsageRequest { tenant: tenant.into() });
         usage.map(|usage| usage.rows).map_err(|error| error.reason)
     };
     assert_eq!(usage_of("other").await, usage_of("nobody").await);
-    denied(ask!(boss, get_cost, GetCostRequest { organisation: "rival".into() }).map(drop));
-    denied(ask!(boss, put_budget, PutBudgetRequest { budget: budget("rival", "9") }).map(drop));
+    denied(rpc!(boss, get_cost, GetCostRequest { organisation: "rival".into() }).map(drop));
+    denied(rpc!(boss, put_budget, PutBudgetRequest { budget: budget("rival", "9") }).map(drop));
     let (organisation_name, name) = ("rival".to_owned(), "all".to_owned());
     denied(
-        ask!(boss, delete_budget, DeleteBudgetRequest { organisation: organisation_name, name }).map(drop),
+        rpc!(boss, delete_budget, DeleteBudgetRequest { organisation: organisation_name, name }).map(drop),
     );
     denied(boss.put_organisation(organisation("acme", "", &[])).await.map(drop));
     denied(boss.seal_early(&month, "acme").await.map(drop));
@@ -410,12 +410,12 @@ async fn quotas_work_without_metering_and_paginate() {
     let caller = Caller(&node, None);
     caller.create_tenant("zoo").await;
     for quota in [quota("zoo", "", Some(1)), quota("", "user:ada", None), quota("default", "", Some(9))] {
-        assert!(ask!(caller, put_quota, PutQuotaRequest { quota: quota.clone() }).unwrap().changed);
-        assert!(!ask!(caller, put_quota, PutQuotaRequest { quota }).unwrap().changed);
+        assert!(rpc!(caller, put_quota, PutQuotaRequest { quota: quota.clone() }).unwrap().changed);
+        assert!(!rpc!(caller, put_quota, PutQuotaRequest { quota }).unwrap().changed);
     }
     let (mut page_token, mut holders) = (String::new(), vec![]);
     for _ in 0..3 {
-        let page = ask!(caller, list_quotas, ListQuotasRequest { page_size: 1, page_token }).unwrap();
+        let page = rpc!(caller, list_quotas, ListQuotasRequest { page_size: 1, page_token }).unwrap();
         holders.extend(
             page.quotas.into_iter().filter_map(|row| row.quota).map(|row| row.tenant + &row.principal),
         );
@@ -433,18 +433,18 @@ async fn quotas_work_without_metering_and_paginate() {
     );
     for deleted in [true, false] {
         assert_eq!(
-            ask!(caller, delete_quota, DeleteQuotaRequest { tenant: "zoo".into() }).unwrap().deleted,
+            rpc!(caller, delete_quota, DeleteQuotaRequest { tenant: "zoo".into() }).unwrap().deleted,
             deleted
         );
     }
     caller.create_stream("zoo", "two").await.unwrap();
 
-    assert_eq!(ask!(caller, get_metering, GetMeteringRequest {}).unwrap().metering, None);
-    assert_eq!(ask!(caller, list_invoices, ListInvoicesRequest {}).unwrap().invoices, []);
-    assert_reason(ask!(caller, get_usage, GetUsageRequest {}), Reason::NotMetered, "usage");
+    assert_eq!(rpc!(caller, get_metering, GetMeteringRequest {}).unwrap().metering, None);
+    assert_eq!(rpc!(caller, list_invoices, ListInvoicesRequest {}).unwrap().invoices, []);
+    assert_reason(rpc!(caller, get_usage, GetUsageRequest {}), Reason::NotMetered, "usage");
     assert_reason(caller.seal_early("2026-01", "").await, Reason::NotMetered, "a seal");
     caller.put_organisation(organisation("acme", "", &[])).await.unwrap();
-    let response = ask!(caller, start_metering, StartMeteringRequest { window_ms: 1000 }).unwrap();
+    let response = rpc!(caller, start_metering, StartMeteringRequest { window_ms: 1000 }).unwrap();
     assert_eq!(
         (response.started, response.metering.unwrap().window_ms),
         (false, 3_600_000),
@@ -458,7 +458,7 @@ async fn rejects_invalid_requests_with_reason() {
     let node = TestNode::start_mid_month(|_| {}).await;
     let caller = Caller(&node, None);
     assert_reason(
-        ask!(caller, start_metering, StartMeteringRequest { window_ms: 7000 }),
+        rpc!(caller, start_metering, StartMeteringRequest { window_ms: 7000 }),
         InvalidArgument,
         "invalid usage window",
     );
@@ -480,10 +480,10 @@ async fn rejects_invalid_requests_with_reason() {
         let error = assert_reason(caller.put_organisation(invalid).await, reason, expected);
         assert!(error.message.contains(expected), "{error}");
     }
-    assert_reason(ask!(caller, put_organisation, PutOrganisationRequest {}), InvalidArgument, "none");
+    assert_reason(rpc!(caller, put_organisation, PutOrganisationRequest {}), InvalidArgument, "none");
     let (existing, expected_version) = (Some(organisation("acme", "", &[])), Some(0));
     let again =
-        ask!(caller, put_organisation, PutOrganisationRequest { organisation: existing, expected_version });
+        rpc!(caller, put_organisation, PutOrganisationRequest { organisation: existing, expected_version });
     assert_reason(again, Reason::VersionConflict, "it is there");
 
     for (quota, reason) in [
@@ -494,17 +494,17 @@ async fn rejects_invalid_requests_with_reason() {
         (quota("nobody", "", None), TenantNotFound),
     ] {
         let description = format!("{quota:?}");
-        assert_reason(ask!(caller, put_quota, PutQuotaRequest { quota }), reason, &description);
+        assert_reason(rpc!(caller, put_quota, PutQuotaRequest { quota }), reason, &description);
     }
     for amount in ["", "0", "-1", "ten", &"9".repeat(40)] {
         assert_reason(
-            ask!(caller, put_budget, PutBudgetRequest { budget: budget("acme", amount) }),
+            rpc!(caller, put_budget, PutBudgetRequest { budget: budget("acme", amount) }),
             InvalidArgument,
             amount,
         );
     }
     assert_reason(
-        ask!(caller, put_budget, PutBudgetRequest { budget: budget("x", "1") }),
+        rpc!(caller, put_budget, PutBudgetRequest { budget: budget("x", "1") }),
         BillingNotFound,
         "whose",
     );
@@ -522,14 +522,14 @@ async fn rejects_invalid_requests_with_reason() {
         "{error}"
     );
     caller.put_rate_card("regional", &card_for_region("us")).await.unwrap();
-    let dry_run = ask!(
+    let dry_run = rpc!(
         caller,
         put_rate_card,
         PutRateCardRequest { name: "tried".into(), text: RATE_CARD.into(), dry_run: true }
     );
     assert!(dry_run.unwrap().changed);
     let delete =
-        async |name: &str| ask!(caller, delete_rate_card, DeleteRateCardRequest { name: name.into() });
+        async |name: &str| rpc!(caller, delete_rate_card, DeleteRateCardRequest { name: name.into() });
     assert_eq!(
         (delete("tried").await.unwrap().deleted, delete("long").await.unwrap().deleted),
         (false, true)
@@ -539,7 +539,7 @@ async fn rejects_invalid_requests_with_reason() {
     for (month, expected) in
         [("2999-01", "has not started"), ("2001-01", "not metered in"), ("May", "invalid month")]
     {
-        let usage = ask!(caller, get_usage, GetUsageRequest { month: month.into() });
+        let usage = rpc!(caller, get_usage, GetUsageRequest { month: month.into() });
         for error in [usage.map(drop), caller.seal_early(month, "").await.map(drop)] {
             assert!(assert_reason(error, InvalidArgument, month).message.contains(expected), "{month}");
         }
@@ -551,14 +551,14 @@ async fn rejects_invalid_requests_with_reason() {
         "organisation nobody does not exist",
     );
     assert_reason(caller.seal_early(&month, "unpriced").await, BadRateCard, "no prices");
-    assert_reason(ask!(caller, get_invoice, GetInvoiceRequest {}), InvalidArgument, "no invoice");
+    assert_reason(rpc!(caller, get_invoice, GetInvoiceRequest {}), InvalidArgument, "no invoice");
     assert_reason(
-        ask!(caller, get_invoice, GetInvoiceRequest { invoice: invoice_by_number("INV-9") }),
+        rpc!(caller, get_invoice, GetInvoiceRequest { invoice: invoice_by_number("INV-9") }),
         BillingNotFound,
         "a number",
     );
     assert_reason(
-        ask!(caller, list_invoices, ListInvoicesRequest { page_token: "x".into() }),
+        rpc!(caller, list_invoices, ListInvoicesRequest { page_token: "x".into() }),
         InvalidArgument,
         "a token",
     );

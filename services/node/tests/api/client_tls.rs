@@ -197,7 +197,7 @@ async fn disconnects_and_rejects_untrusted_certificates() {
             assert!(who_am_i(&channel, None).await.is_err(), "{case}");
         }
     }
-    assert!(!busy.is_finished(), "others go on");
+    assert!(!busy.is_finished(), "other clients are unaffected");
     busy.abort();
 }
 

@@ -19,7 +19,7 @@ use meridian_node::config::ConsoleSection;
 use meridian_wire::{Message, framed, v1};
 use serde_json::{Value, json};
 use tonic::{Code, Status};
-use v1::subscribe_response::Response as Delivered;
+use v1::subscribe_response::Response as ResponseKind;
 use v1::subscribe_start::Format;
 
 use crate::access::*;
@@ -409,13 +409,13 @@ async fn slow_browser_gets_backpressure_and_all_events() {
     let mut next = 0;
     while next < EVENTS as u64 {
         match reading.next::<v1::SubscribeResponse>().await.unwrap().unwrap().response.unwrap() {
-            Delivered::Events(events) => {
+            ResponseKind::Events(events) => {
                 for event in events.events {
                     assert_eq!((event.offset, event.value.unwrap().len()), (next, EVENT_BYTES));
                     next += 1;
                 }
             }
-            Delivered::Mark(_) => {}
+            ResponseKind::Mark(_) => {}
             other => panic!("{other:?}"),
         }
     }

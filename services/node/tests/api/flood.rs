@@ -14,7 +14,7 @@ use meridian_wire::{framed, v1};
 use tokio::sync::mpsc;
 use tonic::Status;
 use tonic::client::GrpcService as _;
-use v1::subscribe_request::Request as In;
+use v1::subscribe_request::Request as RequestKind;
 use v1::subscribe_start::From;
 
 use crate::support::*;
@@ -76,7 +76,7 @@ fn small_node() -> impl Future<Output = TestNode> {
 fn start_request(from: From, credit_bytes: u64) -> v1::SubscribeRequest {
     let stream = Some(stream_ref(STREAM));
     let start = v1::SubscribeStart { stream, from: Some(from), credit_bytes, ..Default::default() };
-    v1::SubscribeRequest { request: Some(In::Start(start)) }
+    v1::SubscribeRequest { request: Some(RequestKind::Start(start)) }
 }
 
 /// A complete request whose stream is never closed holds its budget only for a limited time.
@@ -206,7 +206,7 @@ async fn full_budget_blocks_only_publishers() {
     let others = async {
         wait_until("all room is taken", async || node.metric(REQUEST_BYTES_METRIC).await == 16 << 20).await;
         requests
-            .send(v1::SubscribeRequest { request: Some(In::Credit(v1::Credit { bytes: 1 << 20 })) })
+            .send(v1::SubscribeRequest { request: Some(RequestKind::Credit(v1::Credit { bytes: 1 << 20 })) })
             .await
             .unwrap();
         loop {
@@ -234,7 +234,7 @@ async fn full_budget_blocks_only_publishers() {
         stream: Some(v1::StreamRef { tenant: "x".repeat(3 * MIB), stream: "x".into() }),
         ..Default::default()
     };
-    requests.send(v1::SubscribeRequest { request: Some(In::Start(long)) }).await.unwrap();
+    requests.send(v1::SubscribeRequest { request: Some(RequestKind::Start(long)) }).await.unwrap();
     let error = loop {
         match responses.message().await {
             Ok(response) => assert!(response.is_some(), "it ended as if all had been read"),

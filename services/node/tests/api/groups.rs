@@ -133,7 +133,7 @@ async fn late_heartbeat_does_not_rejoin_member() {
 
     let recreated = heartbeat(&node, join_request("n")).await.unwrap();
     let start = Cursor::start(StreamId(stream));
-    assert_eq!(Cursor::from_bytes(&recreated.cursor).unwrap(), start, "a group of that name begins anew");
+    assert_eq!(Cursor::from_bytes(&recreated.cursor).unwrap(), start, "a recreated group starts over");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -265,7 +265,7 @@ async fn group_survives_partition_increase_and_resets_on_recreation() {
     );
     let new = node.create_stream("a", 1).await.id;
     let lost = commit(&node, "m", &held_partitions(&grown), &cursor_after_first(old, 1)).await.unwrap();
-    assert_eq!(lost, [0, 1, 2, 3, 4], "its member has not heard of it yet");
+    assert_eq!(lost, [0, 1, 2, 3, 4], "the member has not been notified yet");
     let recreated = heartbeat(&node, next_heartbeat("m", &grown)).await.unwrap();
     assert_eq!((recreated.stream_id, recreated.partitions.len()), (new, 1));
     assert_eq!(Cursor::from_bytes(&recreated.cursor).unwrap(), Cursor::start(StreamId(new)));
@@ -342,7 +342,7 @@ async fn same_name_groups_are_separate_unless_global() {
     heartbeat(&eu, v1::HeartbeatRequest { leaves: true, ..join_mails("leaves") }).await.unwrap();
     us.request_stop();
     us.wait_stopped().await;
-    wait_until("eu goes on", async || {
+    wait_until("eu continues", async || {
         heartbeat(&eu, join_mails("stays")).await.is_ok_and(|response| !response.partitions.is_empty())
     })
     .await;

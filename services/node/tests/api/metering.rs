@@ -259,6 +259,6 @@ async fn takes_final_reading_before_stopping() {
     let stopped = MidMonthClock.now().0;
 
     node.restart().await;
-    wait_until("it is told", async || first_reading_time(&node, bytes).await.is_some()).await;
+    wait_until("the usage is reported", async || first_reading_time(&node, bytes).await.is_some()).await;
     assert!(first_reading_time(&node, bytes).await <= Some(stopped));
 }

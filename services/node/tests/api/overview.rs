@@ -50,7 +50,7 @@ fn two_in_us(config: &mut NodeConfig) {
 async fn overview_covers_all_regions_and_keeps_last_report() {
     let mut nodes = TestNode::start_regions(&["us", "us-too", "eu", "ap"], two_in_us).await;
     nodes[0].create_stream("orders", 4).await;
-    wait_until("eu has heard of the stream", async || {
+    wait_until("eu knows the stream", async || {
         nodes[2].publish(publish_request("orders", vec![value_event("x")])).await.is_ok()
     })
     .await;
@@ -130,7 +130,7 @@ async fn reports_node_condition() {
     let get_node = async |measure| {
         let request = v1::GetNodeRequest { measure, log_lines: 0 };
         let info = node.cluster().get_node(request).await.unwrap().into_inner();
-        assert!(info.log.is_empty(), "nobody asked for it");
+        assert!(info.log.is_empty(), "the log was not requested");
         info.condition.unwrap()
     };
     let info = get_node(true).await;
@@ -190,7 +190,7 @@ async fn shows_partial_data_for_0_1_0_region() {
         }
     })
     .await;
-    wait_until("eu is heard, and its links are live", async || {
+    wait_until("eu reports, and its links are live", async || {
         let overview = get_overview(&nodes[0]).await;
         region(&overview, "eu").unreachable.is_empty() && link(&overview, "us", "eu").state() == State::Live
     })

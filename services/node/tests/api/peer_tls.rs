@@ -264,5 +264,5 @@ async fn node_with_revoked_certificate_reports_cut_off() {
     .await;
     revoke(&[CertificateNames::from_file(nodes[0].config.tls.peer_cert.as_ref().unwrap()).unwrap()]);
     wait_until("the revoked one hears none", async || is_cut_off(0).await).await;
-    wait_until("the others go on", async || !is_cut_off(1).await && !is_cut_off(2).await).await;
+    wait_until("the other nodes are connected", async || !is_cut_off(1).await && !is_cut_off(2).await).await;
 }

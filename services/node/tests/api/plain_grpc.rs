@@ -10,7 +10,7 @@ use meridian_wire::v1::event_service_client::EventServiceClient;
 use meridian_wire::v1::subscribe_response::Response;
 use tokio::sync::mpsc;
 use tonic::{Code, Status, Streaming};
-use v1::subscribe_request::Request as In;
+use v1::subscribe_request::Request as RequestKind;
 use v1::subscribe_start::{Format, From};
 
 use crate::support::*;
@@ -24,7 +24,7 @@ impl Reader {
     async fn open(node: &TestNode, start: v1::SubscribeStart) -> Result<Self, Status> {
         let start = v1::SubscribeStart { stream: Some(stream_ref("a")), ..start };
         let (requests, outgoing) = mpsc::channel(1024);
-        requests.send(v1::SubscribeRequest { request: Some(In::Start(start)) }).await.unwrap();
+        requests.send(v1::SubscribeRequest { request: Some(RequestKind::Start(start)) }).await.unwrap();
         let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
         // Use tonic's default limit of 4 MiB per message.
         let responses = EventServiceClient::new(node.connect()).subscribe(outgoing).await?;
@@ -48,7 +48,7 @@ impl Reader {
                     events.extend(chunk.events.into_iter().map(|event| (partition, event)));
                     let credit = v1::Credit { bytes: chunk.credit_bytes };
                     self.requests
-                        .send(v1::SubscribeRequest { request: Some(In::Credit(credit)) })
+                        .send(v1::SubscribeRequest { request: Some(RequestKind::Credit(credit)) })
                         .await
                         .unwrap();
                 }
@@ -174,7 +174,7 @@ async fn sends_cursors_while_events_flow() {
     // Grant credit slowly, so that reading all events takes more than a second.
     let (mut event_count, mut marks) = (0, Vec::new());
     while marks.is_empty() {
-        let credit = v1::SubscribeRequest { request: Some(In::Credit(v1::Credit { bytes: 1 << 10 })) };
+        let credit = v1::SubscribeRequest { request: Some(RequestKind::Credit(v1::Credit { bytes: 1 << 10 })) };
         reader.requests.send(credit).await.unwrap();
         tokio::time::sleep(Duration::from_millis(200)).await;
         while let Ok(response) =
@@ -190,7 +190,7 @@ async fn sends_cursors_while_events_flow() {
     let (read, mark) = marks.remove(0);
     let start = v1::SubscribeStart { from: Some(From::Cursor(mark.cursor)), ..events_format(1 << 20) };
     let (rest, _, _) = Reader::open(&node, start).await.unwrap().read_events().await;
-    assert_eq!(rest.len(), 200 - read, "it goes on where it was");
+    assert_eq!(rest.len(), 200 - read, "delivery resumes where it stopped");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

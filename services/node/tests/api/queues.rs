@@ -467,7 +467,7 @@ async fn cannot_delete_queue_with_waiting_worker() {
     wait_until("the worker has made it", async || groups(&node).get_group(get()).await.is_ok()).await;
     let request = || v1::DeleteGroupRequest { stream: Some(stream_ref("jobs")), group: "billing".into() };
     let delete = async || groups(&node).delete_group(request()).await.map(drop).map_err(api_error);
-    assert_reason(delete().await, Reason::GroupInUse, "it would begin anew");
+    assert_reason(delete().await, Reason::GroupInUse, "the queue would start over");
     pending_receive.abort();
     wait_until("the worker has ended", async || delete().await.is_ok()).await;
 }
@@ -494,7 +494,7 @@ async fn skips_trimmed_jobs_and_reset_counts_redriven() {
         group: "billing".into(),
         ..Default::default()
     };
-    wait_until("it is tried anew", async || {
+    wait_until("the dead letter is redriven", async || {
         queues(&node).redrive(redrive()).await.unwrap().into_inner().redriven == 1
     })
     .await;

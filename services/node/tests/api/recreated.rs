@@ -50,7 +50,7 @@ async fn stale_stream_id_reports_recreation() {
     let current = v1::PublishRequest { stream_id: new, ..stale };
     node.publish(current.clone()).await.unwrap();
     let unknown = v1::PublishRequest { stream_id: new + 1, ..current };
-    assert_reason(node.publish(unknown).await, StreamNotFound, "a stream that nobody has heard of");
+    assert_reason(node.publish(unknown).await, StreamNotFound, "an unknown stream");
 
     let subscribe = async |stream_id| {
         let from = Some(From::Cursor(Cursor::start(StreamId(old)).to_bytes().into()));

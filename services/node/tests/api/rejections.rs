@@ -363,7 +363,7 @@ async fn rejects_unsupported_durability() {
             durability: Some(durability),
             ..publish_request(STREAM, vec![value_event("x")])
         };
-        let error = node.publish(publish).await.expect_err("what is asked for is not what would be done");
+        let error = node.publish(publish).await.expect_err("the request cannot be honoured");
         assert!(matches!(error.reason, InvalidArgument | DurabilityUnavailable), "{error}");
     }
     assert_unchanged(&node, "a durability").await;

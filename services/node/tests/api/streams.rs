@@ -340,7 +340,7 @@ async fn stale_node_does_not_report_stream_not_found() {
         nodes[0].streams().create_stream(create.clone()).await.is_ok()
     })
     .await;
-    assert_reason(publish().await, CatalogUnavailable, "a stream that ap has not heard of");
+    assert_reason(publish().await, CatalogUnavailable, "a stream unknown to ap");
 
     assert!(nodes[2].http("POST", "/raft/start").await.contains("started"));
     wait_until("ap catches up", async || {

@@ -44,7 +44,7 @@ pub async fn try_enable_scram(gateway: &Gateway) -> bool {
     result.inspect_err(|error| tracing::debug!(%error, "new API keys do not support SCRAM yet")).is_ok()
 }
 
-/// Retries [`Gateway::try_enable_scram`] until it succeeds.
+/// Retries [`try_enable_scram`] until it succeeds.
 pub async fn enable_scram(gateway: &Gateway) {
     while !try_enable_scram(gateway).await {
         tokio::time::sleep(SCRAM_RETRY_INTERVAL).await;

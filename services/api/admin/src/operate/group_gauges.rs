@@ -25,7 +25,7 @@ const MAX_CONCURRENT_LOOKUPS: usize = 16;
 /// A lag that takes longer to compute is omitted, so that the scrape does not time out.
 const LAG_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How long a scrape waits for [`Gateway::refresh_group`]. A later result appears in the next scrape.
+/// How long a scrape waits for [`refresh_group`]. A later result appears in the next scrape.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// A group's position at scrape time.

@@ -352,7 +352,7 @@ mod tests {
             merge_past(reported, discovered.clone()),
             [past(1, &[5, 7], &[2, 9]), past(2, &[1], &[1])]
         );
-        assert_eq!(merge_past(Vec::new(), discovered.clone()), discovered, "who asked reached nobody");
+        assert_eq!(merge_past(Vec::new(), discovered.clone()), discovered, "the requester reached no node");
     }
 
     #[test]

@@ -176,7 +176,7 @@ fn fences_wrong_epoch_unless_response_was_lost() {
     let response = group.handle_heartbeat(retry, now).unwrap();
     assert_eq!((response.epoch, partition_numbers(&response.assignment)), (2, vec![0, 1, 2, 3, 4]));
     let ack = Heartbeat { owned: response.assignment, ..heartbeat("a", 2, more) };
-    assert_eq!(group.handle_heartbeat(ack, now).unwrap().assignment, None, "it has heard that");
+    assert_eq!(group.handle_heartbeat(ack, now).unwrap().assignment, None, "the assignment is not sent again");
 }
 
 #[test]
@@ -431,7 +431,7 @@ fn member_that_acquires_partition_late_cannot_commit_and_is_fenced() {
     assert_eq!(
         (late.epoch, late.owned.len(), late.assigned.len()),
         (0, 0, 0),
-        "it is fenced, and comes anew"
+        "the member is fenced and must rejoin"
     );
     sim.check_invariants();
 }

@@ -274,7 +274,7 @@ mod tests {
         let letter = to_dead_letter(event, &failed_job, "orders", "billing");
         assert_eq!(letter.headers[0], header("trace", "1"));
         assert_eq!(letter.headers[1], header("meridian-dead-stream", "orders"));
-        assert_eq!(letter.headers.len(), 7, "what another queue said is left out");
+        assert_eq!(letter.headers.len(), 7, "another queue's headers are omitted");
         let parsed = parse_dead_letter(&letter.headers).unwrap();
         let expected =
             DeadLetterInfo { position, group: "billing".into(), tries: 4, reason: "no such customer".into() };

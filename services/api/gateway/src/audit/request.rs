@@ -442,7 +442,7 @@ mod tests {
         assert!(request.details["left_out_bytes"].as_u64().unwrap() > 40_000);
     }
 
-    /// Every new method that creates or deletes an object must be handled in `was_noop`.
+    /// Every new method that creates or deletes an object must be handled in `is_unchanged`.
     #[test]
     fn create_and_delete_calls_report_noops() {
         /// Methods for which an empty response is not a no-op. A key is always new, deleting a missing stream or group
@@ -453,7 +453,7 @@ mod tests {
             let creates_or_deletes = ["Create", "Delete", "Revoke", "Put", "Start", "Seal", "SetHome"]
                 .iter()
                 .any(|verb| call.method().starts_with(verb));
-            // What has no field says false.
+            // An empty response decodes with all of its flags false.
             let reports_noop = is_unchanged(call.path, Bytes::new()).unwrap();
             assert_eq!(
                 reports_noop,

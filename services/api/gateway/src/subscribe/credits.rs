@@ -2,7 +2,7 @@
 
 use meridian_wire::{ApiError, Reason, v1};
 use tonic::Status;
-use v1::subscribe_request::Request as In;
+use v1::subscribe_request::Request as RequestKind;
 
 use meridian_transport::request_messages::RequestStream;
 
@@ -23,7 +23,7 @@ impl CreditSource {
     pub async fn next(&mut self) -> Result<Option<u64>, ApiError> {
         let Self::Explicit(requests) = self else { return std::future::pending().await };
         match requests.message().await {
-            Ok(Some((v1::SubscribeRequest { request: Some(In::Credit(credit)) }, _))) => {
+            Ok(Some((v1::SubscribeRequest { request: Some(RequestKind::Credit(credit)) }, _))) => {
                 Ok(Some(credit.bytes))
             }
             Ok(Some(_)) => Err(ApiError::new(

@@ -9,7 +9,7 @@ use meridian_batch::{
 use meridian_types::limits::BATCH_BYTES;
 use meridian_types::{Lane, LogEpoch, Offset, Timestamp};
 use meridian_wire::{ApiError, Message as _, Reason, v1};
-use v1::subscribe_response::Response as Out;
+use v1::subscribe_response::Response as ResponseKind;
 use v1::subscribe_start::{Format, From};
 
 use crate::gateway::shared_readers::ResponseForm;
@@ -39,7 +39,7 @@ pub(crate) struct DeliveryFormat {
 /// A response, and the credit that it costs.
 #[derive(Debug)]
 pub(crate) struct ResponsePart {
-    pub response: Out,
+    pub response: ResponseKind,
     pub credit: u64,
 }
 
@@ -153,13 +153,13 @@ pub(crate) fn batch_response(lane: Lane, batch: LaneBatch, first: Offset) -> Res
         first_wanted: first.0,
         batch: batch.batch,
     };
-    ResponsePart { response: Out::Batch(batch), credit }
+    ResponsePart { response: ResponseKind::Batch(batch), credit }
 }
 
 /// Builds the response for offsets `[first, next)`, which contain no events for the reader.
 pub(crate) fn skipped_response(lane: Lane, first: Offset, next: Offset) -> ResponsePart {
     let skipped = v1::Skipped { lane: Some(lane.into()), first: first.0, next: next.0 };
-    ResponsePart { response: Out::Skipped(skipped), credit: 0 }
+    ResponsePart { response: ResponseKind::Skipped(skipped), credit: 0 }
 }
 
 /// Iterator over the responses into which a batch is split.
@@ -296,7 +296,7 @@ impl BatchSplitter {
         let credit = bytes as u64;
         let lane = Some(self.lane.into());
         let response = v1::Events { lane, hlc: self.hlc, credit_bytes: credit, events };
-        (bytes > 0).then_some(ResponsePart { response: Out::Events(response), credit })
+        (bytes > 0).then_some(ResponsePart { response: ResponseKind::Events(response), credit })
     }
 }
 

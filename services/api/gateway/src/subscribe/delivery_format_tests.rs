@@ -46,7 +46,7 @@ fn delivery_format(max_message_bytes: u64, format: Format) -> DeliveryFormat {
     DeliveryFormat::from_request(&start).unwrap()
 }
 
-fn encoded_len(response: &Out) -> usize {
+fn encoded_len(response: &ResponseKind) -> usize {
     v1::SubscribeResponse { response: Some(response.clone()) }.encoded_len()
 }
 
@@ -79,7 +79,7 @@ fn splits_large_batch_preserving_events_and_offsets() {
             for part in parts {
                 let ResponsePart { response, credit } = part.unwrap();
                 assert!(encoded_len(&response) <= 2 << 20);
-                let Out::Batch(batch) = response else { panic!("{response:?}") };
+                let ResponseKind::Batch(batch) = response else { panic!("{response:?}") };
                 assert_eq!(
                     (batch.lane, batch.hlc, batch.batch.len() as u64),
                     (Some(LANE.into()), u64::MAX, credit)
@@ -131,7 +131,7 @@ fn events_format_preserves_all_fields() {
                     size <= MAX_EVENTS_RESPONSE_BYTES + RESPONSE_OVERHEAD_BYTES || size < bytes + 200,
                     "{size}"
                 );
-                let Out::Events(events) = response else { panic!("{response:?}") };
+                let ResponseKind::Events(events) = response else { panic!("{response:?}") };
                 assert_eq!(
                     (events.lane, events.hlc, events.credit_bytes),
                     (Some(LANE.into()), u64::MAX, credit)
@@ -166,7 +166,7 @@ fn time_filter_omits_old_events_within_batch() {
             .unwrap();
         let mut offsets = Vec::new();
         for part in parts {
-            let ResponsePart { response: Out::Events(events), credit: 1.. } = part.unwrap() else {
+            let ResponsePart { response: ResponseKind::Events(events), credit: 1.. } = part.unwrap() else {
                 panic!("events")
             };
             offsets.extend(events.events.iter().map(|event| event.offset - BASE.0));
@@ -180,7 +180,7 @@ fn time_filter_omits_old_events_within_batch() {
     for start in [from_time.clone(), time_filter] {
         assert_eq!(offsets(start.clone(), 0), (0..100).collect::<Vec<_>>());
         assert_eq!(offsets(start.clone(), 98), [98, 99]);
-        assert!(offsets(start, 100).is_empty(), "nothing is said of none");
+        assert!(offsets(start, 100).is_empty(), "no offsets are reported");
     }
     let both = v1::SubscribeStart { not_before_ms: Some(time + 98), ..from_time.clone() };
     assert_eq!(offsets(both, 0), [0, 1]);
@@ -217,11 +217,11 @@ fn skips_superseded_events_and_preserves_offsets() {
         let (mut next, mut delivered) = (BASE.0 + u64::from(first), Vec::new());
         for part in parts {
             match part.unwrap().response {
-                Out::Skipped(skipped) => {
+                ResponseKind::Skipped(skipped) => {
                     assert_eq!(skipped.first, next);
                     next = skipped.next;
                 }
-                Out::Batch(batch) => {
+                ResponseKind::Batch(batch) => {
                     assert_eq!((batch.base_offset, batch.first_wanted), (next, next));
                     next += u64::from(batch.events);
                     let records = decode(batch.batch, &Limits::DEFAULT).unwrap();
@@ -235,7 +235,7 @@ fn skips_superseded_events_and_preserves_offsets() {
 
         let mut offsets = Vec::new();
         for part in filtered_parts(Format::Events, first) {
-            let ResponsePart { response: Out::Events(events), .. } = part.unwrap() else { panic!("events") };
+            let ResponsePart { response: ResponseKind::Events(events), .. } = part.unwrap() else { panic!("events") };
             offsets.extend(events.events.iter().map(|event| (event.offset - BASE.0) as u32));
         }
         assert_eq!(offsets, expected);
@@ -255,8 +255,8 @@ fn sends_oversized_event_alone() {
         let summary = parts.map(|part| {
             let response = part.unwrap().response;
             let events = match &response {
-                Out::Batch(batch) => decode(batch.batch.clone(), &Limits::STORED).unwrap().count(),
-                Out::Events(events) => events.events.len(),
+                ResponseKind::Batch(batch) => decode(batch.batch.clone(), &Limits::STORED).unwrap().count(),
+                ResponseKind::Events(events) => events.events.len(),
                 _ => 0,
             };
             (events, encoded_len(&response) >> 20)
@@ -278,7 +278,7 @@ fn empty_event_costs_credit() {
     };
     let parts: Vec<_> =
         delivery_format(0, Format::Events).split(LANE, source, Offset::ZERO).unwrap().collect();
-    let [Ok(ResponsePart { response: Out::Events(events), credit: 1.. })] = &parts[..] else {
+    let [Ok(ResponsePart { response: ResponseKind::Events(events), credit: 1.. })] = &parts[..] else {
         panic!("{parts:?}")
     };
     assert_eq!(events.events, [v1::StoredEvent::default()]);

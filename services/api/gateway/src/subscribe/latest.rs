@@ -18,10 +18,10 @@ pub async fn latest_cursor(gateway: &Gateway, row: &StreamRow) -> Result<Cursor,
     Ok(latest_with_open_transactions(gateway, row).await?.0)
 }
 
-/// Like [`Gateway::latest_cursor`], but also returns the offsets at which open transactions block readers.
+/// Like [`latest_cursor`], but also returns the offsets at which open transactions block readers.
 ///
 /// # Errors
-/// Same as [`Gateway::latest_cursor`].
+/// Same as [`latest_cursor`].
 pub(crate) async fn latest_with_open_transactions(
     gateway: &Gateway,
     row: &StreamRow,

@@ -74,7 +74,7 @@ fn waits_for_source_to_confirm_before_reading() {
     assert!(!plan.has_due() && !plan.has_caught_up() && !plan.needs_source());
     plan.on_append(lane(0), ReadSource::Peer(A));
     plan.on_served(shard(0), ReadSource::Peer(B));
-    assert!(!plan.has_due(), "another is asked by now");
+    assert!(!plan.has_due(), "another replica has been queried");
     plan.on_served(shard(0), ReadSource::Peer(A));
     assert!(!plan.has_caught_up());
     let due = plan.next().unwrap();
@@ -102,7 +102,7 @@ fn failover_drops_duplicates_and_waits_for_lagging_replica() {
     assert_eq!(
         change,
         SourceChange { from: ReadSource::Unavailable, to: ReadSource::Peer(B) },
-        "who is lost is asked last"
+        "a lost node is tried last"
     );
     plan.on_served(shard(0), ReadSource::Peer(B));
     assert_eq!(plan.next().unwrap().from, Offset(8));

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use meridian_types::{Lane, Offset};
 use meridian_wire::v1;
-use v1::subscribe_response::Response as Out;
+use v1::subscribe_response::Response as ResponseKind;
 
 use crate::gateway::shared_readers::{CopiedResponses, ResponseForm, StreamReaders};
 use crate::subscribe::delivery_format::RESPONSE_OVERHEAD_BYTES;
@@ -49,8 +49,8 @@ impl ResponsePacker {
     }
 
     /// Adds a response with `bytes` of content. Returns the previous chunk if the response does not fit in it.
-    pub fn add(&mut self, response: Out, bytes: usize) -> Option<ResponseChunk> {
-        if let Out::Skipped(new_skip) = response {
+    pub fn add(&mut self, response: ResponseKind, bytes: usize) -> Option<ResponseChunk> {
+        if let ResponseKind::Skipped(new_skip) = response {
             match &mut self.pending_skip {
                 Some(skipped) if skipped.next == new_skip.first => skipped.next = new_skip.next,
                 _ => self.flush_skip(Some(new_skip)),
@@ -116,7 +116,7 @@ impl ResponsePacker {
     /// Encodes the pending skipped range and replaces it with `next`.
     fn flush_skip(&mut self, next: Option<v1::Skipped>) {
         if let Some(skipped) = std::mem::replace(&mut self.pending_skip, next) {
-            let response = v1::SubscribeResponse { response: Some(Out::Skipped(skipped)) };
+            let response = v1::SubscribeResponse { response: Some(ResponseKind::Skipped(skipped)) };
             meridian_wire::frame_into(&response, &mut self.buffer);
         }
     }

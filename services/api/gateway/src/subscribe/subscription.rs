@@ -18,8 +18,8 @@ use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
-use v1::subscribe_request::Request as In;
-use v1::subscribe_response::Response as Out;
+use v1::subscribe_request::Request as RequestKind;
+use v1::subscribe_response::Response as ResponseKind;
 use v1::subscribe_start::From;
 
 use self::key_scan::KeyIndex;
@@ -114,7 +114,7 @@ pub(crate) async fn open(
         Err(status) => return Err(request_error(&status)),
     };
     let (first, _permit) = first.unzip();
-    let Some(In::Start(start)) = first else {
+    let Some(RequestKind::Start(start)) = first else {
         return Err(ApiError::new(
             Reason::InvalidArgument,
             "the first message of a subscription must be `start`",
@@ -513,7 +513,7 @@ impl Subscription {
             cursor: self.plan.cursor().to_bytes().into(),
             latest_by_key: self.keys.is_some(),
         };
-        if let Err(reason) = self.send(out, Out::Started(started)).await {
+        if let Err(reason) = self.send(out, ResponseKind::Started(started)).await {
             return reason;
         }
         let gateway = self.gateway.clone();

@@ -10,7 +10,7 @@ use meridian_coordination::queue::{ReadAction, detach_buffers};
 use meridian_types::{Cursor, Hlc, Lane, Offset};
 use meridian_wire::{ApiError, GRPC_PREFIX_BYTES, Reason, decode, v1};
 use tokio::time::Instant;
-use v1::subscribe_response::Response as Out;
+use v1::subscribe_response::Response as ResponseKind;
 use v1::subscribe_start::{Format, From};
 
 use super::handle::QueueHandle;
@@ -139,7 +139,7 @@ impl QueueHandle {
         known_ends: &mut KnownEnds,
     ) -> Result<(), ApiError> {
         let is_new = |response: &v1::SubscribeResponse| {
-            let Some(Out::Events(v1::Events { lane: Some(lane), events, .. })) = &response.response else {
+            let Some(ResponseKind::Events(v1::Events { lane: Some(lane), events, .. })) = &response.response else {
                 return false;
             };
             let end = Lane::try_from(lane)
@@ -171,7 +171,7 @@ impl QueueHandle {
 
     fn buffer_responses(&self, mut responses: Vec<v1::SubscribeResponse>) -> Result<(), ApiError> {
         for response in &mut responses {
-            if let Some(Out::Events(events)) = &mut response.response {
+            if let Some(ResponseKind::Events(events)) = &mut response.response {
                 events.events.iter_mut().for_each(detach_buffers);
             }
         }
@@ -179,15 +179,15 @@ impl QueueHandle {
             let mut has_caught_up = false;
             for response in responses {
                 match response.response {
-                    Some(Out::Events(v1::Events { lane: Some(lane), hlc, events, .. })) => {
+                    Some(ResponseKind::Events(v1::Events { lane: Some(lane), hlc, events, .. })) => {
                         work.queue.on_events(Lane::try_from(&lane)?, Hlc(hlc), events, now);
                     }
-                    Some(Out::Gap(v1::Gap { lane: Some(lane), first, next, .. })) => {
+                    Some(ResponseKind::Gap(v1::Gap { lane: Some(lane), first, next, .. })) => {
                         let lane = Lane::try_from(&lane)?;
                         work.queue.skip_to(lane, Offset(first));
                         work.queue.on_gap(lane, Offset(next));
                     }
-                    Some(Out::Mark(mark)) => {
+                    Some(ResponseKind::Mark(mark)) => {
                         // A lane may end with transaction markers, which must not count as lost once they are dropped.
                         if let Ok(cursor) = Cursor::from_bytes(&mark.cursor) {
                             cursor.lanes().for_each(|(lane, next)| work.queue.skip_to(lane, next));
@@ -232,7 +232,7 @@ mod tests {
     #[test]
     fn framed_messages_round_trip() {
         let mark = |cursor: &'static [u8]| v1::SubscribeResponse {
-            response: Some(Out::Mark(v1::Mark { cursor: cursor.into(), ..v1::Mark::default() })),
+            response: Some(ResponseKind::Mark(v1::Mark { cursor: cursor.into(), ..v1::Mark::default() })),
         };
         let mut framed = Vec::new();
         for cursor in [&b"one"[..], b"", b"three"] {

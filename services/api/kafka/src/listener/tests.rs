@@ -320,10 +320,10 @@ async fn stores_events_if_client_disconnects_immediately() {
 async fn closes_idle_connection_but_not_long_poll() {
     let backend = FakeBackend::default();
     backend.stream("orders", 1);
-    assert!(Client::connect(&backend).receive().await.is_none(), "it said nothing");
+    assert!(Client::connect(&backend).receive().await.is_none(), "the client sent nothing");
     let mut client = Client::connect(&backend);
     let max_wait = SETTINGS.idle_timeout * 2;
     client.send(ApiKey::Fetch, 4, 1, &fetch(max_wait.as_millis() as i32)).await;
     assert_eq!(client.receive().await.unwrap().0, 1);
-    assert!(client.receive().await.is_none(), "it asked nothing more");
+    assert!(client.receive().await.is_none(), "the client sent no further request");
 }

@@ -109,25 +109,25 @@ pub(super) struct Filter {
     permission: i8,
 }
 
-macro_rules! filter_of {
+macro_rules! impl_filter_from {
     ($message:ty) => {
         impl From<&$message> for Filter {
-            fn from(asked: &$message) -> Self {
+            fn from(message: &$message) -> Self {
                 Self {
-                    resource_type: asked.resource_type_filter,
-                    name: asked.resource_name_filter.as_deref().map(str::to_owned),
-                    pattern_type: asked.pattern_type_filter,
-                    principal: asked.principal_filter.as_deref().map(native_principal),
-                    host: asked.host_filter.as_deref().map(str::to_owned),
-                    operation: asked.operation,
-                    permission: asked.permission_type,
+                    resource_type: message.resource_type_filter,
+                    name: message.resource_name_filter.as_deref().map(str::to_owned),
+                    pattern_type: message.pattern_type_filter,
+                    principal: message.principal_filter.as_deref().map(native_principal),
+                    host: message.host_filter.as_deref().map(str::to_owned),
+                    operation: message.operation,
+                    permission: message.permission_type,
                 }
             }
         }
     };
 }
-filter_of!(DescribeAclsRequest);
-filter_of!(DeleteAclsFilter);
+impl_filter_from!(DescribeAclsRequest);
+impl_filter_from!(DeleteAclsFilter);
 
 impl Filter {
     pub(super) fn matches(&self, acl: &Acl) -> bool {

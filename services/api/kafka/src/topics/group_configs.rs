@@ -85,7 +85,7 @@ pub(super) async fn alter<C: Caller>(
     replace_all: bool,
     validate_only: bool,
 ) -> Result<(), TopicError> {
-    let invalid = |why| TopicError::new(ResponseError::InvalidConfig, why);
+    let invalid = |message| TopicError::new(ResponseError::InvalidConfig, message);
     let mut pending = if replace_all {
         QueueChanges { lease_ms: Some(0), max_tries: Some(0) }
     } else {

@@ -114,7 +114,7 @@ pub(super) async fn check_can_manage<C: Caller>(caller: &C, stream: &str) -> Res
 /// Checks a permission on `STREAM` or `STREAM@GROUP` of the client's tenant, for a validate-only request.
 ///
 /// # Errors
-/// See [`check_manages`].
+/// See [`check_can_manage`].
 pub(super) async fn check_permission<C: Caller>(
     caller: &C,
     permission: &str,
@@ -126,10 +126,10 @@ pub(super) async fn check_permission<C: Caller>(
         permission: permission.to_owned(),
         resource: format!("{}/{resource}", who.tenant),
     };
-    let answer = caller.call(request).await?;
-    match answer.allowed {
+    let response = caller.call(request).await?;
+    match response.allowed {
         true => Ok(()),
-        false => Err(TopicError::new(ResponseError::TopicAuthorizationFailed, answer.why)),
+        false => Err(TopicError::new(ResponseError::TopicAuthorizationFailed, response.why)),
     }
 }
 

@@ -22,7 +22,7 @@ pub(super) async fn region_report(admin: &Admin, since_ms: u64) -> Result<v1::Re
 /// Returns the region's current report.
 ///
 /// # Errors
-/// As [`Gateway::region_report`].
+/// See [`region_report`].
 pub(super) async fn current_region_report(admin: &Admin) -> Result<v1::RegionWord, ApiError> {
     admin.check_readable()?;
     let home = admin.local_node().region.as_str();

@@ -238,7 +238,7 @@ mod tests {
         assert_eq!(metadata, ["user:ada", "ingress_bytes_per_second", "1000", "3000"]);
         assert!(error.message.contains("is 2.9 KiB over its quota of 1000 B (ingress_"), "{error}");
         assert_eq!((error.reason, error.retry_after), (Reason::QuotaExceeded, Some(Duration::from_secs(3))));
-        assert!(quotas.check(&[LimitKind::Egress], Duration::ZERO).is_ok(), "reading goes on");
+        assert!(quotas.check(&[LimitKind::Egress], Duration::ZERO).is_ok(), "reads are still allowed");
 
         let (mut throttle, start) = (quotas.throttle(PUBLISH_LIMITS).unwrap(), Instant::now());
         while let ThrottleStatus::WaitUntil(at) = throttle.poll() {

@@ -9,7 +9,7 @@ use meridian_types::{Lane, Offset};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::mpsc::Permit;
 use tokio::time::Instant;
-use v1::subscribe_response::Response as Out;
+use v1::subscribe_response::Response as ResponseKind;
 
 use super::key_scan::KeyIndex;
 use super::{CloseReason, Subscription, saturating_i64};
@@ -128,7 +128,7 @@ impl Subscription {
         if let Some(Gap { first, next }) = gap {
             self.caught_up_sent = false;
             let (lane, reason) = (Some(due.lane.into()), reason.to_owned());
-            self.send(out, Out::Gap(v1::Gap { lane, first: first.0, next: next.0, reason })).await?;
+            self.send(out, ResponseKind::Gap(v1::Gap { lane, first: first.0, next: next.0, reason })).await?;
         }
         let selected = self.format.time_filter().select(batches);
         let size = |selected: &Selection| match selected {
@@ -372,7 +372,7 @@ impl Subscription {
                 () = tokio::time::sleep_until(self.next_keepalive_at()) => {
                     let cursor = self.plan.cursor().to_bytes().into();
                     let mark = v1::Mark { cursor, caught_up: false, stalled: self.stalled.clone() };
-                    self.send_keepalive(out, Out::Mark(mark));
+                    self.send_keepalive(out, ResponseKind::Mark(mark));
                 }
             }
         }
@@ -384,12 +384,12 @@ impl Subscription {
     }
 
     /// Builds a mark with the cursor and whether the reader has caught up.
-    pub(super) fn build_mark(&mut self) -> Out {
+    pub(super) fn build_mark(&mut self) -> ResponseKind {
         self.last_mark_at = Instant::now();
         let caught_up = self.caught_up_sent && self.plan.has_caught_up() && self.gateway.is_ready();
         self.stalled = self.stalled_transactions();
         let cursor = self.plan.cursor().to_bytes().into();
-        Out::Mark(v1::Mark { cursor, caught_up, stalled: self.stalled.clone() })
+        ResponseKind::Mark(v1::Mark { cursor, caught_up, stalled: self.stalled.clone() })
     }
 
     /// When an idle subscription's next mark is due.
@@ -398,7 +398,7 @@ impl Subscription {
     }
 
     /// Sends a mark only if the queue is empty. A reader with pending responses needs no keepalive.
-    pub(super) fn send_keepalive(&mut self, out: &ResponseStream<ResponseChunk>, mark: Out) {
+    pub(super) fn send_keepalive(&mut self, out: &ResponseStream<ResponseChunk>, mark: ResponseKind) {
         let _ = out.sender.try_send((encode_response(mark), BytePermit::default()));
         self.last_sent_at = Instant::now();
     }
@@ -407,7 +407,7 @@ impl Subscription {
     pub(super) async fn send(
         &mut self,
         out: &ResponseStream<ResponseChunk>,
-        response: Out,
+        response: ResponseKind,
     ) -> Result<(), CloseReason> {
         self.flush(out).await?;
         self.enqueue(out, (encode_response(response), BytePermit::default())).await
@@ -444,6 +444,6 @@ impl Subscription {
     }
 }
 
-fn encode_response(response: Out) -> Bytes {
+fn encode_response(response: ResponseKind) -> Bytes {
     meridian_wire::framed(&v1::SubscribeResponse { response: Some(response) })
 }

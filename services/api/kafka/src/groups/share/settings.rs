@@ -1,8 +1,8 @@
-//! The settings of a share group's queues, for whoever configures the group.
+//! Reads and updates the settings of a share group's queues.
 //!
 //! A queue belongs to a stream, but a group's configuration names none. Settings that are made before the group has a queue are therefore
 //! stored in the catalog as its *preset*, with which its new queues start. Below feature level 13 the preset is a placeholder queue of
-//! [`PRESETS`]. Such a queue is still read and updated after an upgrade.
+//! [`SHARE_STATE_STREAM`]. Such a queue is still read and updated after an upgrade.
 
 use meridian_types::StreamName;
 use meridian_wire::{ApiError, Reason, v1};

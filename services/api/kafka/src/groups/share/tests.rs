@@ -264,7 +264,7 @@ async fn releases_leases_when_session_or_connection_closes() {
     fetch(&other, fixture.request(0, &["orders"], &[])).await;
     drop(session);
     tokio::task::yield_now().await;
-    assert_eq!(fixture.take_settled(), ["b again"], "the session that has taken its place goes on");
+    assert_eq!(fixture.take_settled(), ["b again"], "the replacement session continues");
     drop(other);
     tokio::task::yield_now().await;
     assert_eq!(fixture.take_settled(), ["c again"]);

@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 pub use console::ConsoleSection;
 pub use error::ConfigError;
 pub use host_port::{HostPort, HostPortError};
-pub use log_level::{check_level, known_targets, unknown_targets};
+pub use log_level::{check_level, expand_gateway_target, known_targets, unknown_targets};
 pub use telemetry::{MAX_TRACE_QUEUE_BYTES, OtlpProtocol, Secret, TelemetrySection};
 pub use tls::{ClientMode, PeerMode, TlsSection};
 pub use units::{ByteSize, Span, UnitError};

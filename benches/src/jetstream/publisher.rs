@@ -146,9 +146,7 @@ impl AckReceiver {
         match Ack::parse(&reply.payload)? {
             Ack::Stored => {
                 let due = ack::parse_due(&reply.subject);
-                self.tracker.record_ack(
-                    due.ok_or_else(|| BenchError::other("received an unexpected ack"))?,
-                );
+                self.tracker.record_ack(due.ok_or_else(|| BenchError::other("received an unexpected ack"))?);
                 self.acked += 1;
             }
             Ack::Upto(number) => {

@@ -147,7 +147,10 @@ fn run_seeds(seeds: u64, from: u64, jobs: usize, minutes: Option<u64>, mutant: O
         return ExitCode::SUCCESS;
     }
     failed_seeds.sort_unstable();
-    println!("{} seeds violated an invariant: {failed_seeds:?}; see `replay SEED --trace`", failed_seeds.len());
+    println!(
+        "{} seeds violated an invariant: {failed_seeds:?}; see `replay SEED --trace`",
+        failed_seeds.len()
+    );
     ExitCode::FAILURE
 }
 

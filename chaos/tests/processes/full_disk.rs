@@ -303,6 +303,9 @@ fn drop_oldest_keeps_publishing_on_full_disk() {
     let first = fixture.check_stored(STREAM);
     assert!(fixture.metric(DROPPED_EARLY_METRIC) >= first && first > 1, "they are counted");
     let (first_offset, missing) = fixture.first_event_and_gap(STREAM);
-    assert!(first_offset >= first && missing == first_offset, "{missing} of {first_offset} events reported missing");
+    assert!(
+        first_offset >= first && missing == first_offset,
+        "{missing} of {first_offset} events reported missing"
+    );
     assert_eq!(fixture.check_stored(ARCHIVE), 1, "what is kept for ever stays");
 }

@@ -50,7 +50,8 @@ fn group_cursor(group: &v1::Group) -> Cursor {
 
 #[test]
 fn partitioned_regions_both_consume_until_healed() {
-    let Some((cluster, runtime)) = start("partitioned_regions_both_consume_until_healed", &two_regions()) else {
+    let Some((cluster, runtime)) = start("partitioned_regions_both_consume_until_healed", &two_regions())
+    else {
         return;
     };
     let new_client = |number, region| {
@@ -111,7 +112,9 @@ fn partitioned_regions_both_consume_until_healed() {
 
 #[test]
 fn group_does_not_fail_over_while_third_region_relays() {
-    let Some((cluster, runtime)) = start("group_does_not_fail_over_while_third_region_relays", &ClusterSpec::default()) else {
+    let Some((cluster, runtime)) =
+        start("group_does_not_fail_over_while_third_region_relays", &ClusterSpec::default())
+    else {
         return;
     };
     let new_client = |number, region| {
@@ -154,7 +157,9 @@ fn handle_job(job: &Job) -> impl Future<Output = Result<(), JobError>> + use<> {
 #[test]
 fn clock_jump_expires_no_session_lease_or_delay() {
     let plan = ClusterSpec { fake_clocks: true, ..two_regions() };
-    let Some((mut cluster, runtime)) = start("clock_jump_expires_no_session_lease_or_delay", &plan) else { return };
+    let Some((mut cluster, runtime)) = start("clock_jump_expires_no_session_lease_or_delay", &plan) else {
+        return;
+    };
     let new_client = |name| GroupClient::connect(&runtime, cluster.endpoints(1), "us", (STREAM, name));
     let (group, queue) = (new_client("billing"), new_client("mails"));
     let (by_group, by_queue) = (HandledLog::default(), HandledLog::default());

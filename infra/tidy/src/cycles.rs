@@ -109,7 +109,8 @@ pub fn check_cycles(cycles: &[Cycle], known: &[&str]) -> Vec<Violation> {
     }
     let is_still_cyclic = |module: &str| cycles.iter().any(|cycle| cycle.modules.contains(module));
     for module in known.iter().filter(|module| !is_still_cyclic(module)) {
-        let message = "is no longer in a cycle: remove it from KNOWN_CYCLES in infra/tidy/src/cycles.rs".to_owned();
+        let message =
+            "is no longer in a cycle: remove it from KNOWN_CYCLES in infra/tidy/src/cycles.rs".to_owned();
         violations.push(Violation { location: (*module).to_owned(), message });
     }
     violations

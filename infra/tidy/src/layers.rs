@@ -519,7 +519,9 @@ pub fn check_layers(manifest: &Manifest) -> Vec<Violation> {
                 let allowed = rule.may_import.contains(&name)
                     || (is_dev && (name == package.name || !is_above(name, rule)));
                 if !allowed {
-                    report(format!("may not import {name}: crates may import only lower layers (docs/architecture.md)"));
+                    report(format!(
+                        "may not import {name}: crates may import only lower layers (docs/architecture.md)"
+                    ));
                 }
             } else if rule.forbidden.contains(&name) && !is_dev && dependency.kind.is_none() {
                 report(format!("may not depend on {name} (docs/architecture.md)"));

@@ -4,7 +4,9 @@ use tracing_subscriber::EnvFilter;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-use crate::config::{LogFormat, LogSection, check_level, expand_gateway_target, known_targets, unknown_targets};
+use crate::config::{
+    LogFormat, LogSection, check_level, expand_gateway_target, known_targets, unknown_targets,
+};
 use crate::recent_warnings::RecentWarningsLayer;
 
 /// An error from initialising logging.
@@ -33,8 +35,8 @@ pub fn init(log: &LogSection) -> Result<(), LogError> {
     // Make sure that the warning about unknown targets is not filtered out.
     let directives =
         if unknown.is_empty() { directives } else { format!("{directives},{}=warn", module_path!()) };
-    let filter =
-        EnvFilter::try_new(expand_gateway_target(&directives)).map_err(|error| LogError::InvalidLevel(error.to_string()))?;
+    let filter = EnvFilter::try_new(expand_gateway_target(&directives))
+        .map_err(|error| LogError::InvalidLevel(error.to_string()))?;
     let builder = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
     let result = match log.format {
         LogFormat::Text => {

@@ -70,7 +70,8 @@ impl LiveCluster {
         let lock = HostLock::acquire()?;
         let namespaces = Namespaces::create(&lock, &plan.total_per_region())?;
         let relay = Relay::start(&namespaces, plan.seed, |_, _| LinkProfile::with_delay(plan.wan_delay))?;
-        let dir = tempfile::Builder::new().prefix(DIR_PREFIX).tempdir().context("create a temporary directory")?;
+        let dir =
+            tempfile::Builder::new().prefix(DIR_PREFIX).tempdir().context("create a temporary directory")?;
         let binary = binary::pin_binary(dir.path())?;
         let configs = config::node_configs(plan)?;
         let mut nodes = Vec::new();

@@ -141,7 +141,9 @@ pub fn older_epoch(options: RunOptions) -> ScenarioResult {
                 match send(harness, epoch, sequence)? {
                     Err(rejection) if rejection.contains("FENCED") => {}
                     other => {
-                        return Err(ChaosError::violation(format!("an older epoch is answered by {other:?}")));
+                        return Err(ChaosError::violation(format!(
+                            "an older epoch is answered by {other:?}"
+                        )));
                     }
                 }
             }

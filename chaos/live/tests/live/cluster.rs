@@ -7,7 +7,9 @@ use meridian_chaos_live::{or_skip, print_line};
 fn cluster_starts_on_power_loss_disk() {
     let plan = ClusterSpec { disk: DiskKind::Power, fake_clocks: false, ..ClusterSpec::default() };
     let started = std::time::Instant::now();
-    let Some(cluster) = or_skip("cluster_starts_on_power_loss_disk", LiveCluster::start(&plan)) else { return };
+    let Some(cluster) = or_skip("cluster_starts_on_power_loss_disk", LiveCluster::start(&plan)) else {
+        return;
+    };
     let syncs: u64 =
         (0..cluster.node_count()).map(|index| cluster.node(index).power_fs().unwrap().sync_count()).sum();
     assert!(syncs > 0 && cluster.metric(0, "meridian_memory_bound_bytes", "").is_some());

@@ -62,7 +62,9 @@ fn power_loss_keeps_only_synced_data() {
 
 #[test]
 fn names_are_durable_only_after_directory_sync() {
-    let Some((_lock, _dir, disk)) = mount_power_fs("names_are_durable_only_after_directory_sync") else { return };
+    let Some((_lock, _dir, disk)) = mount_power_fs("names_are_durable_only_after_directory_sync") else {
+        return;
+    };
     let path_of = |name: &str| disk.path().join(name);
     fs::create_dir(path_of("d")).unwrap();
     sync_dir(disk.path());

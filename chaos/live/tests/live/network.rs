@@ -89,7 +89,9 @@ fn start_network() -> Result<(HostLock, Namespaces, Relay), ChaosError> {
 
 #[test]
 fn wan_matches_its_profile() {
-    let Some((_lock, _namespaces, relay)) = or_skip("wan_matches_its_profile", start_network()) else { return };
+    let Some((_lock, _namespaces, relay)) = or_skip("wan_matches_its_profile", start_network()) else {
+        return;
+    };
     let server = echo(B, 2);
     let to = address(B, 2);
     let local_rtt = median({
@@ -130,7 +132,9 @@ fn wan_matches_its_profile() {
 
 #[test]
 fn partition_is_one_way_and_heals() {
-    let Some((_lock, _namespaces, relay)) = or_skip("partition_is_one_way_and_heals", start_network()) else { return };
+    let Some((_lock, _namespaces, relay)) = or_skip("partition_is_one_way_and_heals", start_network()) else {
+        return;
+    };
     let mut firewall = Firewall::default();
     let is_delivered = |from: NetHost, region: u8, to: NetHost, to_region: u8| {
         let server = in_namespace(to, || Ok(UdpSocket::bind(address(to, to_region))?)).unwrap();

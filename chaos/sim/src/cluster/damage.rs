@@ -35,8 +35,11 @@ pub(super) fn flip_bits(cluster: &mut SimCluster, region: usize) -> bool {
         ids.into_iter().filter(|id| SimCluster::region_of(*id) == region).collect();
     let Some(id) = cluster.pick(&region_nodes) else { return false };
     let can_damage_all = may_damage(cluster, id, |_| true);
-    let damageable_shards: BTreeSet<ShardId> =
-        cluster.shards().into_iter().filter(|shard| may_damage(cluster, id, |other| other == *shard)).collect();
+    let damageable_shards: BTreeSet<ShardId> = cluster
+        .shards()
+        .into_iter()
+        .filter(|shard| may_damage(cluster, id, |other| other == *shard))
+        .collect();
     if !can_damage_all && damageable_shards.is_empty() {
         return false;
     }
@@ -73,7 +76,11 @@ pub(super) fn flip_bits(cluster: &mut SimCluster, region: usize) -> bool {
     if flipped == 0 {
         return false;
     }
-    cluster.coverage.hit(if can_damage_all { "fault: bits flip" } else { "fault: bits flip in the only copy" });
+    cluster.coverage.hit(if can_damage_all {
+        "fault: bits flip"
+    } else {
+        "fault: bits flip in the only copy"
+    });
     cluster.trace.line(cluster.now, format_args!("bits flip on the disk of {id}"));
     let last_id = cluster.last_id;
     if let Some(node) = cluster.nodes.get_mut(&id) {

@@ -26,8 +26,12 @@ pub(super) fn check_append(cluster: &mut SimCluster, pid: ProcessId, shard: Shar
     let result = ContiguityChecker::check_append(pid.node, previous.as_ref(), frame);
     cluster.record_result(Invariant::NoGapOrDuplicate, result);
     if is_origin_leader {
-        let result =
-            cluster.checkers.one_writer.check_write((pid.node, boot), home == ShardKind::Origin, leads, frame);
+        let result = cluster.checkers.one_writer.check_write(
+            (pid.node, boot),
+            home == ShardKind::Origin,
+            leads,
+            frame,
+        );
         cluster.record_result(Invariant::OneWriter, result);
         let result = DurableAck::check_append(&cluster.checkers.reference, pid.node, frame);
         cluster.record_result(Invariant::DurableAck, result);
@@ -167,8 +171,12 @@ pub(super) fn on_ack(cluster: &mut SimCluster, pid: ProcessId, shard: ShardId, r
     }
     let Some(PendingRequest::Publish { client, ticket: batch, publish }) = pending else { return };
     let origin_shard = ShardId { origin: ack.lane.origin, ..shard };
-    let result =
-        cluster.checkers.durable_ack.check_ack(&cluster.checkers.reference, origin_shard, &ack, &publish.batch);
+    let result = cluster.checkers.durable_ack.check_ack(
+        &cluster.checkers.reference,
+        origin_shard,
+        &ack,
+        &publish.batch,
+    );
     cluster.record_result(Invariant::DurableAck, result);
     respond_to_client(cluster, client, batch, Ok(ack));
 }

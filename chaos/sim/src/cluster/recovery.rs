@@ -169,7 +169,11 @@ pub(super) fn run_final_checks(cluster: &mut SimCluster) {
     cluster.record_result(Invariant::NoGapOrDuplicate, result);
 }
 
-fn read_all(cluster: &SimCluster, id: NodeId, shard: ShardId) -> Result<Vec<meridian_storage::Frame>, String> {
+fn read_all(
+    cluster: &SimCluster,
+    id: NodeId,
+    shard: ShardId,
+) -> Result<Vec<meridian_storage::Frame>, String> {
     let process = cluster.nodes.get(&id).and_then(|node| node.process.as_ref()).ok_or("it is down")?;
     let (mut frames, mut from) = (Vec::new(), Seq(1));
     loop {

@@ -54,7 +54,8 @@ fn may_lose_disks(cluster: &mut SimCluster) -> bool {
     let damaged = !cluster.damaged_nodes.is_empty();
     // Allow this once per history, and only with another region: a region's remaining data may be on a single node for
     // a while.
-    let already_lost = !cluster.lost_regions.is_empty() || cluster.current_groups.len() < cluster.groups.len();
+    let already_lost =
+        !cluster.lost_regions.is_empty() || cluster.current_groups.len() < cluster.groups.len();
     if cluster.swarm.regions < 2 || already_lost || damaged {
         return false;
     }

@@ -19,7 +19,8 @@ pub(super) fn run_retention(cluster: &mut SimCluster, pid: ProcessId) {
     if !cluster.faults_stopped && cluster.chance(2) {
         trim_as_operator(cluster);
     }
-    let policy = cluster.retention.as_ref().map(|retention| retention.policy(SimCluster::region_of(pid.node)));
+    let policy =
+        cluster.retention.as_ref().map(|retention| retention.policy(SimCluster::region_of(pid.node)));
     let Some(policy) = policy else { return };
     if let Err(error) = trim_lanes(cluster, pid, &policy) {
         if cluster.nodes.get(&pid.node).is_some_and(|node| node.disk.crashed()) {

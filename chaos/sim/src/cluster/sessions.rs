@@ -110,7 +110,11 @@ pub(super) fn on_leadership_confirmed(
     {
         let is_origin_leader = committed.is_some_and(|committed| committed < from.prev());
         let mark = Some(SourceMark { is_origin_leader, ..mark });
-        step_session(cluster, connection, FeedInput::Fetch { shard, from, through: None, chain_before, mark });
+        step_session(
+            cluster,
+            connection,
+            FeedInput::Fetch { shard, from, through: None, chain_before, mark },
+        );
     }
 }
 
@@ -162,7 +166,8 @@ pub(super) fn step_session(cluster: &mut SimCluster, connection: u64, input: Fee
         match effect {
             FeedEffect::LookUp { shard, fetch_id, seq } => {
                 let Some(process) = cluster.process(at) else { return };
-                let mirror_chain = process.sessions.get(&connection).and_then(|it| it.feed.chain_before(shard));
+                let mirror_chain =
+                    process.sessions.get(&connection).and_then(|it| it.feed.chain_before(shard));
                 let chain = match process.reader.chain_at(shard, seq) {
                     // As in the mirror server: a deleted frame cannot be compared, so accept the mirror's chain hash.
                     Ok(None) => {

@@ -56,9 +56,9 @@ pub(super) fn drain_skip_buffer(cluster: &mut SimCluster, pid: ProcessId, shard:
         let Some(next) = host.skip_buffer.next_item() else { return };
         let (epoch, checkpoint) = match next {
             QueueItem::Frames(epoch, FrameSource::Link, frames) => {
-                frames
-                    .into_iter()
-                    .for_each(|frame| cluster.step_replica(local_node, shard, Input::Mirror { epoch, frame }));
+                frames.into_iter().for_each(|frame| {
+                    cluster.step_replica(local_node, shard, Input::Mirror { epoch, frame })
+                });
                 continue;
             }
             QueueItem::Frames(epoch, FrameSource::Leader(node, committed), frames) => {

@@ -17,7 +17,8 @@ use crate::settler::Settler;
 const TRUNCATED_FRAMES: usize = 3;
 
 pub(super) fn check_released_truncation(cluster: &mut SimCluster) {
-    let running: Vec<NodeId> = cluster.nodes.values().filter(|node| node.is_up()).map(|node| node.id).collect();
+    let running: Vec<NodeId> =
+        cluster.nodes.values().filter(|node| node.is_up()).map(|node| node.id).collect();
     let Some(id) = cluster.pick(&running).filter(|_| cluster.retention.is_some()) else { return };
     let Some(process) = cluster.nodes.get_mut(&id).and_then(|node| node.process.as_mut()) else { return };
     // This bypasses the write queue, so it needs a shard whose log is already on disk.

@@ -11,7 +11,11 @@ pub fn did_you_mean<'a>(name: &str, names: impl IntoIterator<Item = &'a str>) ->
         let other = other.to_lowercase();
         let is_prefix =
             query.len().min(other.len()) > 1 && (other.starts_with(&query) || query.starts_with(&other));
-        strsim::normalized_damerau_levenshtein(&query, &other).max(if is_prefix { MIN_SIMILARITY } else { 0.0 })
+        strsim::normalized_damerau_levenshtein(&query, &other).max(if is_prefix {
+            MIN_SIMILARITY
+        } else {
+            0.0
+        })
     };
     let mut similar: Vec<(f64, &str)> = names.into_iter().map(|other| (similarity(other), other)).collect();
     similar.retain(|(similarity, other)| *similarity >= MIN_SIMILARITY && *other != name);

@@ -306,7 +306,11 @@ mod tests {
             "still"
         );
         assert_eq!(check_sequence(&mut producers, 0, 31, 1), SequenceCheck::New);
-        assert_eq!(check_sequence(&mut producers, 1, 0, 1), SequenceCheck::New, "a new epoch resets the sequence");
+        assert_eq!(
+            check_sequence(&mut producers, 1, 0, 1),
+            SequenceCheck::New,
+            "a new epoch resets the sequence"
+        );
     }
 
     #[test]

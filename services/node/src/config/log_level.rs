@@ -100,7 +100,8 @@ const FORMER_GATEWAY_CRATES: [&str; 6] = ["admin", "groups", "metering", "reads"
 
 /// Applies a `meridian_gateway` directive to the crates that were split from the gateway, unless they have their own.
 pub fn expand_gateway_target(level: &str) -> String {
-    let level_suffixes = level.split(',').filter_map(|directive| directive.trim().strip_prefix("meridian_gateway"));
+    let level_suffixes =
+        level.split(',').filter_map(|directive| directive.trim().strip_prefix("meridian_gateway"));
     let inherited = level_suffixes
         .filter(|suffix| suffix.is_empty() || suffix.starts_with('='))
         .flat_map(|suffix| FORMER_GATEWAY_CRATES.map(|name| format!("meridian_{name}{suffix},")));
@@ -116,7 +117,10 @@ mod tests {
     fn gateway_directive_covers_the_crates_split_from_it() {
         let filter = expand_gateway_target("info,meridian_gateway=debug,meridian_admin=off");
         let filter = EnvFilter::try_new(filter).unwrap().to_string().to_lowercase();
-        assert!(filter.contains("meridian_groups=debug") && filter.contains("meridian_admin=off"), "{filter}");
+        assert!(
+            filter.contains("meridian_groups=debug") && filter.contains("meridian_admin=off"),
+            "{filter}"
+        );
         assert!(!filter.contains("meridian_admin=debug"), "{filter}");
         assert_eq!(expand_gateway_target("meridian_gateway::audit=debug"), "meridian_gateway::audit=debug");
     }

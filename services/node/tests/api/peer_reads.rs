@@ -198,7 +198,10 @@ async fn collect_digests(mut responses: Streaming<v1::DigestLanesResponse>) -> B
     while let Some(response) = tokio::time::timeout(TEST_TIMEOUT, responses.message()).await.unwrap().unwrap()
     {
         for digest in response.digests {
-            assert!(outcomes.insert(digest.range, digest.outcome.unwrap()).is_none(), "one outcome per range");
+            assert!(
+                outcomes.insert(digest.range, digest.outcome.unwrap()).is_none(),
+                "one outcome per range"
+            );
         }
     }
     outcomes

@@ -174,7 +174,8 @@ async fn sends_cursors_while_events_flow() {
     // Grant credit slowly, so that reading all events takes more than a second.
     let (mut event_count, mut marks) = (0, Vec::new());
     while marks.is_empty() {
-        let credit = v1::SubscribeRequest { request: Some(RequestKind::Credit(v1::Credit { bytes: 1 << 10 })) };
+        let credit =
+            v1::SubscribeRequest { request: Some(RequestKind::Credit(v1::Credit { bytes: 1 << 10 })) };
         reader.requests.send(credit).await.unwrap();
         tokio::time::sleep(Duration::from_millis(200)).await;
         while let Ok(response) =

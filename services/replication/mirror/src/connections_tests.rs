@@ -119,10 +119,7 @@ impl Fixture {
             let is_fetched_elsewhere = |(other, source): (&ConnectionId, &FakeSource)| {
                 *other != id && source.fetched.contains_key(shard)
             };
-            assert!(
-                !self.sources.iter().any(is_fetched_elsewhere),
-                "{shard} is fetched on two connections"
-            );
+            assert!(!self.sources.iter().any(is_fetched_elsewhere), "{shard} is fetched on two connections");
         }
         let source = self.sources.get_mut(&id).unwrap_or_else(|| panic!("{effect:?} on {id:?}, not open"));
         match effect {

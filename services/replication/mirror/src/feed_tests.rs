@@ -377,7 +377,10 @@ fn sends_marks_on_change_and_on_heartbeat() {
     let mut fixture = Fixture::new([(a, log(a, 1, 9, 10)), (b, log(b, 1, 9, 10))]);
     fixture.fetch(a, 1, mark(4));
     fixture.fetch(b, 1, mark(4));
-    assert!(fixture.step(FeedInput::SendMarks { all: false }).is_empty(), "the marks were sent in response to the fetch");
+    assert!(
+        fixture.step(FeedInput::SendMarks { all: false }).is_empty(),
+        "the marks were sent in response to the fetch"
+    );
     fixture.step(FeedInput::Advanced(b, mark(6)));
     let out = fixture.step(FeedInput::SendMarks { all: false });
     assert!(matches!(out[..], [FeedEffect::Mark(shard_id, sent)] if shard_id == b && sent.seq == Seq(6)));
@@ -403,7 +406,10 @@ fn rejects_active_fetch_when_replica_is_removed() {
     fixture.deferred.retain(|effect| matches!(effect, FeedEffect::Read { .. }));
     assert!(fixture.run_deferred().is_empty(), "what was read meanwhile goes nowhere");
     let sent = fixture.step(FeedInput::SendMarks { all: true });
-    assert!(matches!(sent[..], [FeedEffect::Mark(sent, _)] if sent == b), "the other shard's mark is no longer sent");
+    assert!(
+        matches!(sent[..], [FeedEffect::Mark(sent, _)] if sent == b),
+        "the other shard's mark is no longer sent"
+    );
     assert_eq!(pushed_frames(&fixture.step(FeedInput::Advanced(b, mark(9)))).len(), 4);
     assert!(fixture.step(FeedInput::ReplicaRemoved(a)).is_empty(), "once is enough");
 }

@@ -237,7 +237,10 @@ mod tests {
                 }
                 SearchStep::Skip(checkpoint, unreachable_regions) => {
                     let last = checkpoint.header.last_seq().0;
-                    assert!(checkpoint.header.seq.0 <= next && next <= last, "the mirror can continue after the checkpoint");
+                    assert!(
+                        checkpoint.header.seq.0 <= next && next <= last,
+                        "the mirror can continue after the checkpoint"
+                    );
                     skipped.push((next, last, unreachable_regions.iter().map(ToString::to_string).collect()));
                     next = last + 1;
                 }

@@ -82,7 +82,12 @@ impl Admin {
     /// # Errors
     /// [`SdkError`] if the request fails.
     pub async fn list_service_accounts(&self) -> Result<Vec<v1::ServiceAccount>, SdkError> {
-        all_rows!(self.access, list_service_accounts, v1::ListServiceAccountsRequest::default(), service_accounts)
+        all_rows!(
+            self.access,
+            list_service_accounts,
+            v1::ListServiceAccountsRequest::default(),
+            service_accounts
+        )
     }
 
     /// Deletes a service account with its API keys and grants. Returns `false` if it did not exist.

@@ -151,9 +151,12 @@ pub async fn run(command: Command) -> Outcome {
             let admin = args.connection.admin()?;
             let budget = args.build_budget(args.budget_ref.list_siblings(&admin).await?)?;
             let response = admin.put_budget(budget.clone()).await;
-            let response =
-                with_suggestions(&admin, [ResourceName::Organisation(&args.budget_ref.organisation)], response)
-                    .await?;
+            let response = with_suggestions(
+                &admin,
+                [ResourceName::Organisation(&args.budget_ref.organisation)],
+                response,
+            )
+            .await?;
             eprintln!(
                 "{} {}",
                 args.budget_ref.title(),
@@ -172,7 +175,8 @@ pub async fn run(command: Command) -> Outcome {
             }
         }
         Command::List(List { organisation, json, connection }) => {
-            let budgets = fetch_budgets(&connection.admin()?, &organisation.unwrap_or_default(), false).await?;
+            let budgets =
+                fetch_budgets(&connection.admin()?, &organisation.unwrap_or_default(), false).await?;
             match json {
                 true => budgets.iter().try_for_each(|row| output::json(&to_json(row)))?,
                 false => output::text(list_page(&budgets).text())?,
@@ -186,7 +190,12 @@ pub async fn run(command: Command) -> Outcome {
             if !admin.delete_budget(&budget_ref.organisation, &budget_ref.budget).await.map_err(to_failure)? {
                 let siblings = budget_ref.list_siblings(&admin).await.unwrap_or_default();
                 let names: Vec<String> = siblings.into_iter().map(|budget| budget.name).collect();
-                return ignore_not_found.handle_missing(not_found(&budget_ref.title(), &budget_ref.budget, &names, "budget"));
+                return ignore_not_found.handle_missing(not_found(
+                    &budget_ref.title(),
+                    &budget_ref.budget,
+                    &names,
+                    "budget",
+                ));
             }
             eprintln!("deleted {}", budget_ref.title());
         }

@@ -279,7 +279,9 @@ async fn create(Create { organisation: name, updates, connection }: &Create) -> 
     Ok(())
 }
 
-async fn update(Update { organisation: name, updates, removals, connection }: &Update) -> Result<(), Failure> {
+async fn update(
+    Update { organisation: name, updates, removals, connection }: &Update,
+) -> Result<(), Failure> {
     let admin = connection.admin()?;
     let mut current = fetch_existing(&admin, name).await?;
     removals.check(&current)?;
@@ -300,7 +302,9 @@ async fn update(Update { organisation: name, updates, removals, connection }: &U
     Ok(())
 }
 
-async fn delete(Delete { organisation: name, force, ignore_not_found, confirmation, connection }: &Delete) -> Outcome {
+async fn delete(
+    Delete { organisation: name, force, ignore_not_found, confirmation, connection }: &Delete,
+) -> Outcome {
     let admin = connection.admin()?;
     if admin.organisation(name).await.map_err(to_failure)?.is_none() {
         return ignore_not_found.handle_missing(ResourceName::Organisation(name).not_found(&admin).await);

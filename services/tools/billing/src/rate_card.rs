@@ -119,7 +119,8 @@ pub async fn run(command: Command) -> Outcome {
         Command::Delete(Delete { card, ignore_not_found, confirmation, connection }) => {
             let admin = connection.admin()?;
             if admin.rate_card(&card, 0).await.map_err(to_failure)?.is_none() {
-                return ignore_not_found.handle_missing(ResourceName::RateCard(&card).not_found(&admin).await);
+                return ignore_not_found
+                    .handle_missing(ResourceName::RateCard(&card).not_found(&admin).await);
             }
             confirmation.confirm(&format!("delete rate card {card}?"))?;
             admin.delete_rate_card(&card).await.map_err(to_failure)?;

@@ -537,7 +537,10 @@ async fn kills_and_restarts_node_by_name() {
     local_cluster.kill("us-2").await.unwrap();
     let died = wait_for_event(&mut events, |e| matches!(e, DevEvent::Died { .. })).await;
     assert!(matches!(&died, DevEvent::Died { node, .. } if node == "us-2"), "{died}");
-    assert!(matches!(local_cluster.kill("us").await, Err(DevError::NoSuchNode(_))), "a region name is not a node name");
+    assert!(
+        matches!(local_cluster.kill("us").await, Err(DevError::NoSuchNode(_))),
+        "a region name is not a node name"
+    );
     local_cluster.start_node("us-2").await.unwrap();
     local_cluster.wait_ready("us-2", Duration::from_secs(20)).await.unwrap();
     let after: Vec<u32> = pids();

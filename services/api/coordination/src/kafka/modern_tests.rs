@@ -176,7 +176,11 @@ fn fences_wrong_epoch_unless_response_was_lost() {
     let response = group.handle_heartbeat(retry, now).unwrap();
     assert_eq!((response.epoch, partition_numbers(&response.assignment)), (2, vec![0, 1, 2, 3, 4]));
     let ack = Heartbeat { owned: response.assignment, ..heartbeat("a", 2, more) };
-    assert_eq!(group.handle_heartbeat(ack, now).unwrap().assignment, None, "the assignment is not sent again");
+    assert_eq!(
+        group.handle_heartbeat(ack, now).unwrap().assignment,
+        None,
+        "the assignment is not sent again"
+    );
 }
 
 #[test]

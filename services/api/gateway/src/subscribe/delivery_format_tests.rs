@@ -235,7 +235,9 @@ fn skips_superseded_events_and_preserves_offsets() {
 
         let mut offsets = Vec::new();
         for part in filtered_parts(Format::Events, first) {
-            let ResponsePart { response: ResponseKind::Events(events), .. } = part.unwrap() else { panic!("events") };
+            let ResponsePart { response: ResponseKind::Events(events), .. } = part.unwrap() else {
+                panic!("events")
+            };
             offsets.extend(events.events.iter().map(|event| (event.offset - BASE.0) as u32));
         }
         assert_eq!(offsets, expected);

@@ -139,7 +139,8 @@ impl QueueHandle {
         known_ends: &mut KnownEnds,
     ) -> Result<(), ApiError> {
         let is_new = |response: &v1::SubscribeResponse| {
-            let Some(ResponseKind::Events(v1::Events { lane: Some(lane), events, .. })) = &response.response else {
+            let Some(ResponseKind::Events(v1::Events { lane: Some(lane), events, .. })) = &response.response
+            else {
                 return false;
             };
             let end = Lane::try_from(lane)

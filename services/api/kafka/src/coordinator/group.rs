@@ -222,7 +222,8 @@ impl<C: Caller> Group<C> {
             Members::Classic(classic) => StoredProtocol::Classic(classic.to_stored()),
             Members::Modern(modern) => StoredProtocol::Modern(modern.to_stored()),
         };
-        let clients = state.contexts.iter().map(|(id, context)| (id.to_string(), context.to_stored())).collect();
+        let clients =
+            state.contexts.iter().map(|(id, context)| (id.to_string(), context.to_stored())).collect();
         Some(v1::StoredKafkaGroup { protocol: Some(protocol), clients })
     }
 
@@ -372,7 +373,8 @@ impl<C: Caller> Group<C> {
     pub(super) fn attach(self: &Arc<Self>, member: &str, caller: &C) -> bool {
         let mut state = self.state.lock();
         let Some(context) = state.contexts.get_mut(member) else { return false };
-        if context.caller.is_none() && context.claims.contains(&Claim::Principal(caller.view_key().principal)) {
+        if context.caller.is_none() && context.claims.contains(&Claim::Principal(caller.view_key().principal))
+        {
             context.caller = Some(caller.clone());
             self.reconcile(&mut state);
         }

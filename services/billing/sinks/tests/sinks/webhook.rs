@@ -101,7 +101,10 @@ async fn run_survives_cluster_outage_and_waits_for_names() {
         wait_until("the outage is logged", || fixture.event_log().contains("no node answers")).await;
         stream.is_unreachable.set(false);
         stream.add_window(US, 0, &[(14, 5)]);
-        wait_until("the missing name is logged", || fixture.event_log().contains("has not received the name")).await;
+        wait_until("the missing name is logged", || {
+            fixture.event_log().contains("has not received the name")
+        })
+        .await;
         stream.add_tenant(14, "new");
         wait_until("delivery resumes", || {
             fixture.events.borrow().last() == Some(&SinkEvent::Recovered) && hook.count() == 1

@@ -61,5 +61,9 @@ fn commits_printed_events_before_releasing_partition() {
     let output = consumer.wait();
     assert_eq!(exit_code(&output), 130, "{}", stderr(&output));
     let last_heartbeat = server.last_heartbeat();
-    assert_eq!((last_heartbeat.instance.as_str(), last_heartbeat.leaves), ("g-0", false), "the event is redelivered");
+    assert_eq!(
+        (last_heartbeat.instance.as_str(), last_heartbeat.leaves),
+        ("g-0", false),
+        "the event is redelivered"
+    );
 }

@@ -93,8 +93,7 @@ fn run_top_in_terminal(key: u8, variables: &str) -> Option<(String, String, bool
 fn top_restores_terminal() {
     for (key, expected_code) in [(b'q', "0"), (3, "130")] {
         let Some((code, page, is_restored)) = run_top_in_terminal(key, "") else {
-            writeln!(std::io::stderr(), "SKIPPED: top_restores_terminal: no program `script`")
-                .ok();
+            writeln!(std::io::stderr(), "SKIPPED: top_restores_terminal: no program `script`").ok();
             return;
         };
         assert_eq!((code.as_str(), is_restored), (expected_code, true), "{page}");

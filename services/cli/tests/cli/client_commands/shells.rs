@@ -71,7 +71,8 @@ fn bash_completes_words_with_colons() {
         ("meridian auth can pub".to_owned(), "publish"),
     ] {
         let Some(actual) = bash_completions(&line) else {
-            writeln!(std::io::stderr(), "SKIPPED: bash_completes_words_with_colons: there is no bash").unwrap();
+            writeln!(std::io::stderr(), "SKIPPED: bash_completes_words_with_colons: there is no bash")
+                .unwrap();
             return;
         };
         assert_eq!(actual, expected, "{line}");

@@ -108,8 +108,7 @@ fn run_with_store(user: &User, port: u16, key: &str, line: &str) -> Result<Strin
 fn backup_round_trips_through_object_store() {
     let Some(weed) = seaweedfs_binary() else {
         let reason = "there is no SeaweedFS: run infra/object-store/fetch.sh";
-        writeln!(std::io::stderr(), "SKIPPED: backup_round_trips_through_object_store: {reason}")
-            .unwrap();
+        writeln!(std::io::stderr(), "SKIPPED: backup_round_trips_through_object_store: {reason}").unwrap();
         return;
     };
     let user = User(TempDir::new().unwrap());

@@ -68,7 +68,11 @@ fn two_workers_share_queue_and_dead_letter_is_redriven() {
         json(&user.run_ok(&format!("consume orders.mails.dead --with-metadata --limit 1 {us}")));
     assert_eq!(dead_letter["value"], poison_event["value"]);
     let all = handled([&first, &second]);
-    assert_eq!((all.len(), all.iter().collect::<BTreeSet<_>>().len()), (99, 99), "no event was processed twice");
+    assert_eq!(
+        (all.len(), all.iter().collect::<BTreeSet<_>>().len()),
+        (99, 99),
+        "no event was processed twice"
+    );
 
     std::fs::write(user.0.path().join("handle.sh"), "cat\n").unwrap();
     assert_eq!(json(&queue("redrive orders mails --json"))["redriven"], 1);

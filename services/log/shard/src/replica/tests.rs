@@ -517,7 +517,11 @@ fn clears_doubt_of_shard_that_never_had_a_leader() {
         fixture.replica.set_doubt(Seq(stored_frames + 1));
         let out = fixture.step(Input::LatestEpoch { epoch: LeaderEpoch(1), never_led });
         let clears_doubt = |effect: &Effect| matches!(effect, Effect::WriteDoubt { from: None });
-        assert_eq!(out.iter().any(clears_doubt), should_lead, "clearing the doubt is persisted, as the volume is still damaged");
+        assert_eq!(
+            out.iter().any(clears_doubt),
+            should_lead,
+            "clearing the doubt is persisted, as the volume is still damaged"
+        );
         fixture.lead(2, &[1]);
         assert_eq!(
             fixture.replica.leader_epoch().is_some(),

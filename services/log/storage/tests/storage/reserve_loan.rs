@@ -88,9 +88,16 @@ fn blocked_writes_do_not_use_borrowed_file() {
     let without_loan = writer.rewrite_until_full(&frames[..8], false);
     let with_loan = writer.rewrite_until_full(&frames[..8], true);
     assert!(without_loan.len() < with_loan.len(), "what was left of the last file, and then a whole one");
-    assert!(with_loan.iter().all(|file| *file == with_loan[0]), "only one file is lent; the next stays in reserve");
+    assert!(
+        with_loan.iter().all(|file| *file == with_loan[0]),
+        "only one file is lent; the next stays in reserve"
+    );
     assert!(is_blocked(&published), "a publish must not use the lent file");
-    assert_eq!(writer.handle.release(&[], &[]).unwrap(), Some(vec![]), "a file is available for further writes");
+    assert_eq!(
+        writer.handle.release(&[], &[]).unwrap(),
+        Some(vec![]),
+        "a file is available for further writes"
+    );
     assert!(is_blocked(&published), "it took that");
 
     disk.set_capacity(u64::MAX);

@@ -106,7 +106,11 @@ fn deleted_stream_retains_only_unresolved_events() {
         assert!(!policy.deleted);
         policy.trimmed.unwrap().next(Origin::first(region), Partition(partition)).0
     };
-    assert_eq!((next(&catalog, US, 0), next(&catalog, EU, 1)), (0, 0), "no node has acknowledged the deletion");
+    assert_eq!(
+        (next(&catalog, US, 0), next(&catalog, EU, 1)),
+        (0, 0),
+        "no node has acknowledged the deletion"
+    );
     settle(&mut catalog, &[1], cursor(1, &[(EU, 0, 30)]));
     assert_eq!((next(&catalog, US, 0), next(&catalog, US, 1)), (u64::MAX, u64::MAX));
     assert_eq!((next(&catalog, EU, 0), next(&catalog, EU, 1)), (30, 0));

@@ -302,7 +302,8 @@ impl Simulation {
         };
         let effect = match reply {
             Reply::Pong(round_trip) => {
-                return self.step_link(ConnectionsInput::Received(connection_id, LinkInput::Pong(round_trip)));
+                return self
+                    .step_link(ConnectionsInput::Received(connection_id, LinkInput::Pong(round_trip)));
             }
             Reply::Feed(effect) => effect,
         };

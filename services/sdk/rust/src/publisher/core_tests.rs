@@ -2,10 +2,10 @@
 
 #[path = "core_failover.rs"]
 mod failover;
-#[path = "core_repartition.rs"]
-mod repartition;
 #[path = "core_recreated.rs"]
 mod recreated;
+#[path = "core_repartition.rs"]
+mod repartition;
 #[path = "core_seeds.rs"]
 mod seeds;
 #[path = "core_server.rs"]

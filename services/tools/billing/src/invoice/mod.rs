@@ -165,7 +165,9 @@ pub async fn run(command: Command) -> Outcome {
     }
 }
 
-async fn seal(Seal { organisation, month, early, is_final, json, confirmation, connection }: Seal) -> Outcome {
+async fn seal(
+    Seal { organisation, month, early, is_final, json, confirmation, connection }: Seal,
+) -> Outcome {
     let admin = connection.admin()?;
     let description = organisation.as_ref().map_or("the invoices of all organisations".to_owned(), |name| {
         format!("the {}invoice of {name}", if is_final { "final " } else { "" })
@@ -221,7 +223,9 @@ async fn list(List { organisation, month, json, connection }: List) -> Outcome {
     Ok(Exit::Ok)
 }
 
-async fn credit(Credit { invoice_selector, reason, line, amount, json, confirmation, connection }: Credit) -> Outcome {
+async fn credit(
+    Credit { invoice_selector, reason, line, amount, json, confirmation, connection }: Credit,
+) -> Outcome {
     let admin = connection.admin()?;
     let invoice = selector::fetch_sealed(&admin, &invoice_selector.to_ref()).await?;
     let amount_text = amount

@@ -73,7 +73,7 @@ pub(super) fn drain_skip_buffer(cluster: &mut SimCluster, pid: ProcessId, shard:
             QueueItem::Checkpoint(epoch, frame) => (epoch, frame),
         };
         let next = host.replica.end().seq.next();
-        if checkpoint.header.last_seq() < next {
+        if host.replica.contains(checkpoint.header.last_seq()) {
             host.skip_buffer.pop_checkpoint();
             continue;
         }

@@ -221,7 +221,7 @@ impl TaskState {
                 }
                 QueueItem::Checkpoint(epoch, frame) => {
                     let next = self.task.replica.end().seq.next();
-                    if frame.header.last_seq() < next {
+                    if self.task.replica.contains(frame.header.last_seq()) {
                         self.checkpoint_queue.pop_checkpoint();
                         continue;
                     }

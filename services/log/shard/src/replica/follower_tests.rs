@@ -451,6 +451,19 @@ fn probe_trusts_committed_frame_before_flush() {
     assert_eq!(nodes[1].faults, [ReplicationError::LeaderMissingFrame { seq: Seq(2) }]);
 }
 
+/// Otherwise a checkpoint that overtakes the probe response is discarded, and the follower stays behind after it truncates.
+#[test]
+fn uncommitted_frame_is_not_known_to_match_while_probing() {
+    let mut nodes = cluster_with_commits(0);
+    nodes[0].step(Input::Publish(publish(1, 1, None)));
+    nodes[0].sync();
+    let frames = vec![nodes[0].volume[1].clone()];
+    nodes[1].receive(NodeId(1), Message::Frames { epoch: LeaderEpoch(1), frames, committed: Seq(1) });
+    assert!(nodes[1].replica.contains(Seq(2)));
+    nodes[1].step(Input::Connected);
+    assert!(nodes[1].replica.contains(Seq(1)) && !nodes[1].replica.contains(Seq(2)));
+}
+
 #[test]
 fn keeps_frames_and_marks_that_overtake_probe_response() {
     let mut nodes = cluster_with_commits(0);

@@ -456,6 +456,13 @@ impl Replica {
         self.advance(out);
     }
 
+    /// Returns whether the log is known to contain the leader's frame `seq`. A follower's uncommitted frames may still be
+    /// truncated until its probe is answered.
+    pub fn contains(&self, seq: Seq) -> bool {
+        let is_probing = matches!(&self.role, Role::Follower(follower) if !follower.is_matched());
+        seq <= if is_probing { self.marks.committed.min(self.end().seq) } else { self.end().seq }
+    }
+
     /// Returns whether the log may skip dropped frames in `epoch`. `None` means not yet: earlier frames are still
     /// unapplied, or the log is not matched with the leader's.
     pub fn may_skip(&self, epoch: LeaderEpoch) -> Option<bool> {

@@ -59,7 +59,7 @@ LONG_TEST_PREFIXES = (
     "restored::restore_command_starts_next_incarnation",
     "retention::",
     "short::power_loss_while_files_are_settled",
-    "the_checkers_bite",
+    "checkers_catch_mutants",
 )
 LONG_TESTS = f"(({CHAOS_TESTS} | {SIMULATION_TESTS}) & test(/^({'|'.join(LONG_TEST_PREFIXES)})/))"
 

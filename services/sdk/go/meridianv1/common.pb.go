@@ -977,6 +977,8 @@ func (x *AccessRule) GetOrganisation() string {
 type AuditRule struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Template for the record's `on` field, with paths in braces: `budget {budget.organisation}/{budget.name}`.
+	// With the scope `tenant` it must start with `{tenant}`, where the caller's home tenant is inserted if the
+	// field is empty.
 	Target string `protobuf:"bytes,1,opt,name=target,proto3" json:"target,omitempty"`
 	// Paths of the fields that are always recorded in `details`.
 	Details []string `protobuf:"bytes,2,rep,name=details,proto3" json:"details,omitempty"`

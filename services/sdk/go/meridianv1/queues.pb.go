@@ -1769,7 +1769,7 @@ const file_meridian_v1_queues_proto_rawDesc = "" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\"]\n" +
 	"\x1eListShareGroupSettingsResponse\x12;\n" +
-	"\bsettings\x18\x01 \x03(\v2\x1f.meridian.v1.ShareGroupSettingsR\bsettings2\xca\a\n" +
+	"\bsettings\x18\x01 \x03(\v2\x1f.meridian.v1.ShareGroupSettingsR\bsettings2\xc8\a\n" +
 	"\fQueueService\x12\x94\x01\n" +
 	"\bPutQueue\x12\x1c.meridian.v1.PutQueueRequest\x1a\x1d.meridian.v1.PutQueueResponse\"Kڑ$\x10\x12\aconsume\x1a\x05group\xe2\x91$3\n" +
 	"'{stream.tenant}/{stream.stream}@{group}\x12\bsettings\x12Z\n" +
@@ -1778,9 +1778,9 @@ const file_meridian_v1_queues_proto_rawDesc = "" +
 	"\x0eGetQueuedEvent\x12\".meridian.v1.GetQueuedEventRequest\x1a#.meridian.v1.GetQueuedEventResponse\"\x11ڑ$\r\x12\x04view\x1a\x05group\x12\x93\x01\n" +
 	"\aRedrive\x12\x1b.meridian.v1.RedriveRequest\x1a\x1c.meridian.v1.RedriveResponse\"Mڑ$\x10\x12\aconsume\x1a\x05group\xe2\x91$5\n" +
 	"'{stream.tenant}/{stream.stream}@{group}\x12\n" +
-	"max_events\x12\xe3\x01\n" +
-	"\x15PutShareGroupSettings\x12).meridian.v1.PutShareGroupSettingsRequest\x1a*.meridian.v1.PutShareGroupSettingsResponse\"sڑ$\x11\x12\aconsume\x1a\x06tenant\xe2\x91$Z\n" +
-	"(share group {settings.group} of {tenant}\x12\x11settings.lease_ms\x12\x12settings.max_tries*\achanged\x12\x83\x01\n" +
+	"max_events\x12\xe1\x01\n" +
+	"\x15PutShareGroupSettings\x12).meridian.v1.PutShareGroupSettingsRequest\x1a*.meridian.v1.PutShareGroupSettingsResponse\"qڑ$\x11\x12\aconsume\x1a\x06tenant\xe2\x91$X\n" +
+	"&{tenant}, share group {settings.group}\x12\x11settings.lease_ms\x12\x12settings.max_tries*\achanged\x12\x83\x01\n" +
 	"\x16ListShareGroupSettings\x12*.meridian.v1.ListShareGroupSettingsRequest\x1a+.meridian.v1.ListShareGroupSettingsResponse\"\x10ڑ$\f\x12\x04view\x1a\x04rowsBN\n" +
 	"\vmeridian.v1P\x01Z/meridian.internal/sdk/go/meridian/v1;meridianv1\xaa\x02\vMeridian.V1b\x06proto3"
 

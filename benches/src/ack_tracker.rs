@@ -18,13 +18,13 @@ pub struct PublishStats {
     pub total: u64,
     /// Number of events acknowledged during the measured period.
     pub measured: u64,
-    /// Time from an event's due time to its ack, excluding the warm-up.
+    /// Latency from an event's scheduled send time to its ack, excluding the warm-up.
     pub ack: Latencies,
-    /// Time of the last ack, on the load's clock.
+    /// Time from the start of the load to the last ack.
     pub last_ack: Duration,
-    /// Delay between due time and send time, in an open loop.
+    /// How late events were sent compared with their schedule, in a fixed-rate load.
     pub send_delay: Latencies,
-    /// Time at which the last event was sent, on the load's clock.
+    /// Time from the start of the load until the last event was sent.
     pub last_sent: Duration,
 }
 
@@ -33,7 +33,7 @@ pub struct PublishStats {
 pub struct AckTracker {
     clock: OnceLock<Clock>,
     timings: Timings,
-    /// One permit per unacknowledged event. `None` leaves the limit to the client.
+    /// One permit per unacknowledged event. `None` if the client limits its in-flight events itself.
     window: Option<Semaphore>,
     inner: Mutex<Inner>,
 }
@@ -45,7 +45,7 @@ struct Inner {
 }
 
 impl AckTracker {
-    /// Creates a tracker that allows up to `window` unacknowledged events.
+    /// Creates a tracker that allows up to `max_in_flight` unacknowledged events.
     pub fn new(timings: Timings, window: Option<usize>) -> Self {
         let inner = Mutex::new(Inner { stats: PublishStats::new(), error: None });
         Self { clock: OnceLock::new(), timings, window: window.map(Semaphore::new), inner }
@@ -56,12 +56,12 @@ impl AckTracker {
         *self.clock.get_or_init(Clock::start)
     }
 
-    /// Records the ack of the event that was sent with `due`.
+    /// Records the ack of the event whose scheduled send time was `due`.
     pub fn record_ack(&self, due: Duration) {
         self.record_ack_at(due, self.clock().now());
     }
 
-    /// Records an ack that arrived at time `at`.
+    /// Records an ack that arrived at `ack_time` for the event scheduled at `due`.
     pub fn record_ack_at(&self, due: Duration, at: Duration) {
         self.inner.lock().stats.add(&self.timings, due, at);
         if let Some(window) = &self.window {
@@ -77,7 +77,7 @@ impl AckTracker {
         }
     }
 
-    /// Waits for a free slot in the window. Returns immediately if there is no window or the load has failed.
+    /// Waits until another event may be in flight. Returns immediately if there is no limit or the load has failed.
     pub async fn acquire_slot(&self) {
         if let Some(window) = &self.window
             && let Ok(permit) = window.acquire().await
@@ -148,8 +148,8 @@ mod tests {
     #[test]
     fn excludes_warm_up_from_measurement() {
         let tracker = tracker(None);
-        // In order: entirely in the warm-up; due in the warm-up and acked after it; measured; acked after the measured
-        // period.
+        // The four events are: entirely in the warm-up; sent in the warm-up and acked after it; entirely in the
+        // measured period; acked after that period.
         for (due, acked) in [(0, 50), (90, 110), (110, 150), (190, 230)] {
             tracker.record_ack_at(ms(due), ms(acked));
         }

@@ -94,7 +94,8 @@ impl Cluster {
         }
     }
 
-    /// Returns the I/O mode that Meridian uses for large write rounds.
+    /// Returns the I/O mode that Meridian uses for large write rounds (one write and fsync). `None` for the other
+    /// systems.
     pub fn io_mode(&self) -> Option<String> {
         match self {
             Self::Meridian(cluster) => cluster.io_mode(),
@@ -354,7 +355,7 @@ mod tests {
         .await
         .unwrap();
         let mut cluster = Cluster::Meridian(meridian);
-        // The test publishes about 18 KB.
+        // The test publishes about 18 KB, so this limit makes retention delete events.
         cluster.set_retention_bytes(4 << 10).unwrap();
         cluster.create_stream(STREAM).await.unwrap();
         publish(&cluster, BatchMode::Single, 0..EVENTS_PER_LOAD).await;

@@ -1,4 +1,4 @@
-//! Raw disk benchmarks, which some rows run in alternation with the real workload as their baseline.
+//! Measures raw disk speed, as the baseline for benchmarks of the real workload.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read as _, Write as _};
@@ -17,10 +17,10 @@ const FILE_NAME: &str = "file";
 const CHUNK_BYTES: usize = 1 << 20;
 /// Bytes per read and write when copying.
 const COPY_CHUNK_BYTES: usize = 4 << 20;
-/// Size of the file that `append` fills with zeros and then overwrites repeatedly.
+/// Size of the file that `measure_appends` fills with zeros and then overwrites repeatedly.
 const APPEND_FILE_BYTES: usize = 256 << 20;
 
-/// Writes blocks of `bytes` bytes sequentially over a zero-filled file, with an fdatasync after each.
+/// Measures sequential writes of `block_bytes` bytes over a zero-filled file, with an fdatasync after each.
 ///
 /// # Errors
 /// Fails on an I/O error.

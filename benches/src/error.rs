@@ -29,7 +29,7 @@ pub enum BenchError {
     /// The Kafka client failed.
     #[error("Kafka: {0}")]
     Kafka(#[from] rdkafka::error::KafkaError),
-    /// A unary gateway call failed. It is not retried, because it would be counted twice.
+    /// A unary gateway call failed. It is not retried, because its events could be counted twice.
     #[error("a unary call failed: {0}")]
     Unary(Box<tonic::Status>),
     /// A benchmark task panicked or was cancelled.

@@ -40,9 +40,9 @@ pub struct Figure {
     pub ours: String,
     /// The formatted baseline, such as the raw machine or the same node without the feature.
     pub baseline: String,
-    /// The number checked against `bound`, usually the ratio of `ours` to `baseline`.
+    /// The number checked against `bound`, usually the ratio of the measurement to its baseline.
     pub value: f64,
-    /// The target for `value`, if there is one.
+    /// The target that `checked_value` must meet, if there is one.
     pub bound: Option<Bound>,
 }
 
@@ -77,8 +77,8 @@ pub struct FigureSet {
 }
 
 impl FigureSet {
-    /// Selects the benchmarks in `only` (or `all` if it is empty), fetches the binaries for `systems` and creates
-    /// `dir`.
+    /// Selects the benchmarks in `only` (all of `known_names` if it is empty), fetches the binaries for `systems` and
+    /// creates `dir`.
     ///
     /// # Errors
     /// Fails if a name is unknown or the scale is out of range.

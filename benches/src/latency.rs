@@ -26,7 +26,7 @@ impl Latencies {
 
     /// Adds all samples of `other`.
     pub fn merge(&mut self, other: &Self) {
-        // Both have the same bounds, so this adds counts and cannot fail.
+        // Merging cannot fail, because both histograms have the same bounds.
         let added = self.0.add(&other.0);
         debug_assert!(added.is_ok());
     }

@@ -48,7 +48,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::error::{BenchError, io};
 use crate::plan::{Row, Timings};
 
-/// Timeout for operations that normally take a few seconds.
+/// Timeout for benchmark steps that normally take a few seconds, such as starting a server.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time to wait for blocking threads at exit.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -163,7 +163,7 @@ impl Args {
 fn main() -> std::io::Result<ExitCode> {
     let runtime = tokio::runtime::Runtime::new()?;
     let code = runtime.block_on(async_main());
-    // A sender on a blocking thread would wait forever for servers that have stopped.
+    // Limit the wait, because a publisher on a blocking thread would wait forever for servers that have stopped.
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     Ok(code)
 }

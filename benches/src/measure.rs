@@ -26,7 +26,7 @@ use crate::warm::{self, WarmUp};
 const MAX_SEND_DELAY_P99_MICROS: u64 = 5_000;
 /// A result is invalid if the sender achieved less than this fraction of the target rate.
 const MIN_RATE_FRACTION: f64 = 0.99;
-/// CPU steal, in cores, from which the host is named as the cause of a late sender.
+/// If the hypervisor steals at least this many cores, the report blames it for a late sender.
 const STEAL_THRESHOLD_CORES: f64 = 0.05;
 /// The stream that receives the measured load.
 const STREAM: &str = "measured";
@@ -34,14 +34,14 @@ const WARM_UP_STREAM: &str = "warming";
 /// The stream that holds preloaded data.
 const PRELOAD_STREAM: &str = "before";
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Servers are idle if they use less than `IDLE_CPU_FRACTION` of a core for this long.
+/// How long CPU use is sampled to decide whether the servers are idle (below `IDLE_CPU_FRACTION` of a core).
 const IDLE_WINDOW: Duration = Duration::from_secs(2);
 const IDLE_CPU_FRACTION: f64 = 0.05;
 
 /// The binaries, timings and directory with which cases are run.
 #[derive(Debug)]
 pub struct Bench<'a> {
-    /// The binaries.
+    /// Paths of the server binaries under test.
     pub tools: &'a Tools,
     pub timings: Timings,
     /// Data directory, which must not exist yet.
@@ -118,7 +118,7 @@ impl Bench<'_> {
         if topology.has_mirror() {
             cluster.mirror(WARM_UP_STREAM).await?;
         }
-        // Some clients and servers cannot cope with unbounded single-event messages.
+        // Limit in-flight events, because some clients and servers cannot cope with unbounded single-event messages.
         let bound = matches!(load.batching, BatchMode::Single | BatchMode::Call).then_some(WINDOW);
         let load = PublishLoad {
             target_rate: None,

@@ -13,7 +13,7 @@ const KEYS: u64 = 1000;
 /// Size of the pool of incompressible bytes from which values are sliced.
 const POOL_BYTES: usize = 1 << 20;
 
-/// A schedule of due times at a fixed rate.
+/// Computes when each event is due to be sent, at a fixed rate.
 #[derive(Clone, Copy, Debug)]
 pub struct Pace {
     rate: u64,
@@ -63,7 +63,7 @@ impl Clock {
 pub struct Stamp {
     /// Position of the event in the load, starting at 0.
     pub index: u64,
-    /// The event's due time, or its send time in a closed loop.
+    /// When the event was scheduled to be sent, or when it was sent in a full-speed load.
     pub due: Duration,
 }
 
@@ -91,7 +91,7 @@ pub struct EventGenerator {
 }
 
 impl EventGenerator {
-    /// Creates a deterministic generator of values of `size` bytes, and at least [`Stamp::BYTES`].
+    /// Creates a deterministic generator of values of `size` bytes, and at least [`EventStamp::BYTES`].
     pub fn new(size: usize) -> Self {
         let size = size.max(Stamp::BYTES);
         let mut pool = vec![0; POOL_BYTES + size];

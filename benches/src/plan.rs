@@ -160,7 +160,7 @@ pub enum Workload {
 pub struct PublishLoad {
     pub batching: BatchMode,
     pub value_bytes: usize,
-    /// Events per second in an open loop. `None` sends as fast as acks allow.
+    /// Fixed rate in events per second. `None` sends as fast as acks allow.
     pub target_rate: Option<u64>,
     /// Maximum number of unacknowledged events. `None` leaves it to the client's limits.
     pub window: Option<usize>,
@@ -201,10 +201,10 @@ impl PublishLoad {
     }
 }
 
-/// One system running one workload, shown as one line of a row's table.
+/// One system running one workload, shown as one line of a benchmark's table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Case {
-    /// Name that is unique within the row.
+    /// Name that is unique within the benchmark.
     pub name: String,
     pub system: System,
     pub topology: Topology,
@@ -218,15 +218,15 @@ pub struct Row {
     pub name: &'static str,
     /// Description shown in the report.
     pub title: &'static str,
-    /// The cases, in the order in which each turn runs them.
+    /// The cases, in the order in which each repetition runs them.
     pub cases: Vec<Case>,
     pub targets: Vec<Target>,
-    /// Whether `make bench` includes this row. `make bench-full` runs all rows.
+    /// Whether `make bench` includes this benchmark. `make bench-full` runs all of them.
     pub quick: bool,
 }
 
 impl Row {
-    /// Keeps only the selected cases, and the targets that refer only to them.
+    /// Keeps only the selected cases, and drops the targets that refer to a removed case.
     pub fn retain(&mut self, is_selected: impl Fn(&Case) -> bool) {
         self.cases.retain(is_selected);
         let names: Vec<&str> = self.cases.iter().map(|case| case.name.as_str()).collect();
@@ -258,9 +258,9 @@ pub enum Metric {
     RatePerCpu,
     /// Server CPU time per event.
     Cpu,
-    /// Median time from an event's due time to its ack.
+    /// Median time from an event's scheduled send time to its ack.
     AckP50,
-    /// 99th percentile of the time from an event's due time to its ack.
+    /// 99th percentile of the time from an event's scheduled send time to its ack.
     AckP99,
     /// Median time from an event's due time until it is read in the other region.
     LagP50,
@@ -309,7 +309,7 @@ pub struct Timings {
     pub warm_up: Duration,
     /// Measured time of each load.
     pub measured: Duration,
-    /// Time spent measuring each machine limit.
+    /// Time spent on each raw machine measurement (disk, TCP, memory copy, CRC).
     pub limit_probe: Duration,
     /// Number of times that each case is run.
     pub turns: usize,

@@ -13,7 +13,7 @@ use crate::error::BenchError;
 use crate::latency::Latencies;
 use crate::pace::{Clock, Stamp};
 
-/// Upper bound on event indexes, above what any row publishes.
+/// Upper bound on event indexes, above what any benchmark publishes.
 const MAX_EVENTS: u64 = 1 << 28;
 
 /// Timing statistics of a reader.
@@ -21,9 +21,9 @@ const MAX_EVENTS: u64 = 1 << 28;
 pub struct ReadStats {
     /// Time from an event's due time until it was read, excluding the warm-up.
     pub lag: Latencies,
-    /// Arrival time of the first event, on the load's clock.
+    /// Time from the start of the load until the first event arrived.
     pub first: Duration,
-    /// Arrival time of the last event, on the load's clock.
+    /// Time from the start of the load until the last event arrived.
     pub last: Duration,
 }
 

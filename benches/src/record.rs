@@ -10,18 +10,18 @@ use crate::error::{BenchError, io};
 use crate::latency::Quantiles;
 use crate::usage::Usage;
 
-/// The result of one case in one turn.
+/// The result of one repetition of one benchmark case.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Record {
     /// The git commit that was measured.
     pub commit: String,
     /// Time at which the case finished.
     pub when: String,
-    /// Name of the row.
+    /// Name of the benchmark.
     pub row: String,
-    /// Name of the case within the row.
+    /// Name of the case within the benchmark.
     pub case: String,
-    /// Turn number, starting at 1.
+    /// Which repetition of the case this is, starting at 1.
     pub turn: usize,
     /// Length of the measured period, in seconds.
     pub counted: f64,
@@ -48,7 +48,7 @@ pub struct Outcome {
     pub above_one_way: Option<u64>,
     /// Seconds from the last ack until the readers had received everything.
     pub drained: Option<f64>,
-    /// Delay between due time and send time, in an open loop.
+    /// How late events were sent compared with their schedule, in a fixed-rate load.
     pub late: Option<Quantiles>,
     /// Achieved send rate as a fraction of the target rate.
     pub held: Option<f64>,
@@ -59,7 +59,7 @@ pub struct Outcome {
     /// Seconds of warm-up until the rate stopped rising.
     #[serde(default)]
     pub warmed: Option<f64>,
-    /// The I/O mode that Meridian used for large write rounds.
+    /// The I/O mode that Meridian used for large write rounds (one write and fsync).
     #[serde(default)]
     pub way: Option<String>,
     /// CPU and memory used.

@@ -361,7 +361,7 @@ fn wan() -> Vec<Row> {
     ]
 }
 
-/// Covers the combinations of rate, delay and loss for which [`wan`] has no row.
+/// Covers the combinations of rate, delay and loss that [`wan_benchmarks`] omits.
 fn wan_lag() -> Row {
     let mut cases = Vec::new();
     for (round_trip_ms, loss_ppm) in [(80, 0), (80, 1_000), (150, 0), (150, 1_000)] {

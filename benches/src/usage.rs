@@ -165,7 +165,7 @@ fn read(path: &str) -> Result<String, BenchError> {
 /// Parses user plus system ticks from /proc/PID/stat. The process name in parentheses may contain any character.
 fn process_ticks(stat: &str) -> Result<u64, BenchError> {
     let fields = stat.rsplit_once(')').map(|(_, rest)| rest.split_whitespace().collect::<Vec<_>>());
-    // Fields 14 and 15 of the whole line; the third is the first after the name.
+    // `utime` and `stime` are fields 14 and 15 of the line, so indexes 11 and 12 after the process name.
     let field = |index: usize| fields.as_ref()?.get(index)?.parse::<u64>().ok();
     let ticks = field(11).zip(field(12)).map(|(user, system)| user + system);
     ticks.ok_or_else(|| BenchError::other(format!("/proc/PID/stat has no times in it: {stat}")))

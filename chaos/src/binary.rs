@@ -13,10 +13,11 @@ pub fn meridian() -> &'static Path {
     BINARY.get_or_init(|| std::env::var_os("MERIDIAN_BIN").map_or_else(build, PathBuf::from))
 }
 
-/// Builds the binary in this test's profile. Cargo builds a binary automatically only for its own package's tests.
+/// Builds the binary in this test's profile, because Cargo builds a binary automatically only for its own package's
+/// tests.
 fn build() -> PathBuf {
     let test_exe = std::env::current_exe().expect("the test executable has a path");
-    // TARGET/PROFILE/deps/NAME-HASH
+    // The test executable is at `TARGET/PROFILE/deps/NAME-HASH`.
     let profile_dir =
         test_exe.ancestors().nth(2).expect("the test executable is in the target directory").to_owned();
     let profile = profile_dir.file_name().and_then(|name| name.to_str()).unwrap_or("debug");
@@ -24,7 +25,8 @@ fn build() -> PathBuf {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let status = Command::new(cargo)
         .args(["build", "--quiet", "--locked", "--bin", "meridian", "--profile", profile])
-        // The second package selects the dependency features of a workspace build, so that nothing is rebuilt.
+        // `meridian-workspace-hack` selects the same dependency features as a workspace build, so that nothing is
+        // rebuilt.
         .args(["-p", "meridian-cli", "-p", "meridian-workspace-hack"])
         .status();
     assert!(

@@ -102,7 +102,7 @@ impl TestCluster {
         Self::start_with(setup, 1)
     }
 
-    /// Starts a cluster with `nodes` nodes per region and waits until it is ready.
+    /// Starts a cluster with `nodes_per_region` nodes in each region and waits until it is ready.
     ///
     /// # Panics
     /// The cluster does not start.
@@ -147,7 +147,7 @@ impl TestCluster {
     pub fn open(unpack: impl FnOnce(&Path)) -> Self {
         let dir = new_temp_dir();
         unpack(dir.path());
-        // The file describes the previous run. It reappears when this run is ready.
+        // Delete the previous run's `cluster.json`, because its reappearance signals that this run is ready.
         std::fs::remove_file(dir.path().join("cluster.json")).expect("the data includes cluster.json");
         reassign_all_ports(dir.path());
         Self::run(dir, &[], Vec::new())
@@ -361,7 +361,7 @@ impl TestCluster {
     /// The node is down, or does not stop in time.
     pub fn pause(&self, name: &str) {
         self.signal(name, Signal::SIGSTOP);
-        // A thread that is in a write finishes the write before it stops.
+        // Wait for the stop, because a thread that is in a write finishes the write first.
         let pid = self.pid(name);
         wait_until(&format!("{name} stands still"), EXIT_TIMEOUT, || {
             if signals::is_stopped(pid) { Ok(()) } else { Err(format!("a thread of {pid} is still running")) }

@@ -40,7 +40,7 @@ impl CommandOutput {
         })
     }
 
-    /// Asserts that the command failed and that stderr contains all of `parts`.
+    /// Asserts that the command failed and that stderr contains all of `expected_parts`.
     ///
     /// # Panics
     /// The command did not fail, or a part is missing.

@@ -34,7 +34,7 @@ pub struct LoadGenerator {
 }
 
 impl LoadGenerator {
-    /// Starts publishing `rate` events per second through any node of `region`.
+    /// Starts publishing `events_per_sec` events per second through any node of `region`.
     pub fn start(
         runtime: &Runtime,
         cluster: &TestCluster,
@@ -64,8 +64,8 @@ impl LoadGenerator {
                     let delivery: meridian_sdk::Delivery = delivery;
                     let started: Instant = started;
                     let ack = delivery.await.expect("every event is acknowledged");
-                    // Compute the time from the latency: partitions are acknowledged independently, but deliveries are
-                    // awaited in order.
+                    // Derive the ack time from the latency, because deliveries are awaited in order while partitions
+                    // are acknowledged independently.
                     let acked_at = started + ack.latency;
                     acked.push(AckedEvent {
                         value,

@@ -2,7 +2,8 @@
 
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 
-/// Below the ephemeral range, so that no outgoing connection takes a port while its node is down.
+/// Start of the test port range. It is below the ephemeral range, so that no outgoing connection takes a port while its
+/// node is down.
 const FIRST_PORT: u16 = 16_000;
 const PORT_COUNT: u16 = 14_000;
 
@@ -19,7 +20,7 @@ pub fn free_ports(count: usize) -> Vec<u16> {
     ports
 }
 
-/// Holds the UDP port of the same number as a lock between processes, which leaves the TCP port free for a node.
+/// Reserves a free TCP port by binding the UDP port of the same number, which acts as a lock between test processes.
 fn reserve(port: u16) -> bool {
     let address = (Ipv4Addr::LOCALHOST, port);
     let lock = UdpSocket::bind(address).and_then(|lock| TcpListener::bind(address).map(|_| lock));

@@ -51,7 +51,7 @@ pub struct NodeRow {
     /// Node ID.
     pub node: u32,
     pub region: String,
-    /// Whether the node's region receives its heartbeats.
+    /// Whether the node is alive, judging by the heartbeats that its region receives.
     pub live: Option<bool>,
     /// Whether replicas are being moved off the node.
     pub draining: Option<bool>,
@@ -74,8 +74,7 @@ impl TestCluster {
         rows
     }
 
-    /// Runs a list command against running nodes only, because tests use listings to observe and not to exercise
-    /// failover.
+    /// Runs `meridian RESOURCE list` against running nodes only, so that a listing does not depend on client failover.
     fn run_list<T: DeserializeOwned>(&self, resource: &str, region: &str) -> T {
         let nodes = self.nodes_of(region);
         let running = nodes.iter().filter(|node| self.is_running(node));

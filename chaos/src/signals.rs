@@ -15,7 +15,8 @@ pub(crate) fn exists(pid: u32) -> bool {
 pub(crate) fn is_stopped(pid: u32) -> bool {
     let Ok(threads) = std::fs::read_dir(format!("/proc/{pid}/task")) else { return false };
     threads.flatten().all(|thread| match std::fs::read_to_string(thread.path().join("stat")) {
-        // The state follows the command name, which may contain any character.
+        // In `/proc/PID/task/TID/stat`, the state follows the command name, which may contain any character, so split
+        // from the right.
         Ok(stat) => stat.rsplit(") ").next().is_some_and(|rest| rest.starts_with('T')),
         // The thread has just exited.
         Err(_) => true,
@@ -39,7 +40,7 @@ pub(crate) fn send_to_node(pid: u32, config: &Path, signal: Signal) {
 /// Sends a signal to a process that the test started.
 pub(crate) fn send(pid: u32, signal: Signal) {
     if let Ok(pid) = i32::try_from(pid) {
-        // The process may have just exited.
+        // Ignore errors, because the process may have just exited.
         let _ = kill(Pid::from_raw(pid), signal);
     }
 }

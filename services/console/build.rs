@@ -13,8 +13,8 @@ use flate2::write::GzEncoder;
 use xxhash_rust::xxh3::xxh3_128;
 
 fn main() -> Result<(), Box<dyn Error>> {
-    // Read at run time, because a target directory shared by several checkouts may contain a build script that another
-    // checkout compiled.
+    // Read the variable at run time rather than with `env!`, because a shared target directory may contain a build
+    // script that another checkout compiled.
     let root = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?);
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
     let (web, dist) = (root.join("web"), root.join("web/dist"));

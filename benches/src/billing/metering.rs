@@ -14,7 +14,7 @@ const STREAM: &str = "orders";
 const TURNS: u64 = 12;
 /// Events are small, because otherwise the disk would fill up and hide the CPU cost.
 const VALUE_BYTES: usize = 100;
-/// Kept short so that usage reports and seals happen during the measurement.
+/// Length of a metering window. It is short so that nodes report usage and seal windows during the measurement.
 const USAGE_WINDOW: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Default)]

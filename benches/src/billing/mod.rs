@@ -46,7 +46,8 @@ async fn start_cluster(bench: &Bench<'_>, topology: Topology, name: &str) -> Res
     Cluster::start(system, topology, &site::loopback(topology), bench.tools, dir).await
 }
 
-/// Returns the timings of one turn. Only the measured period is scaled.
+/// Returns the timings of one turn (repetition) of a benchmark. `scale` shortens the measured period but not the
+/// warm-up.
 fn turn_timings(bench: &Bench<'_>, scale: Scale, warm_up_secs: f64, measured_secs: f64) -> Timings {
     Timings {
         warm_up: std::time::Duration::from_secs_f64(warm_up_secs),
@@ -55,7 +56,8 @@ fn turn_timings(bench: &Bench<'_>, scale: Scale, warm_up_secs: f64, measured_sec
     }
 }
 
-/// Returns the order of two variants in a turn. The order alternates so that drift affects both equally.
+/// Returns the order in which to run two compared variants in repetition `turn`. It alternates so that drift affects
+/// both equally.
 fn run_order(turn: u64) -> [usize; 2] {
     if turn.is_multiple_of(2) { [0, 1] } else { [1, 0] }
 }

@@ -28,7 +28,8 @@ const NOISY_TENANT: &str = "noisy";
 /// Ingress and egress quota, in bytes per second.
 const QUOTA: u64 = 1 << 20;
 const BATCH_BYTES: usize = 32 * 1024;
-/// Each publisher offers the full quota. Half use streaming calls and half use unary calls.
+/// Number of the noisy tenant's publishers, each of which sends at the full quota. Half use streaming calls and half
+/// unary calls.
 const PUBLISHERS: usize = 10;
 const READERS: usize = 64;
 
@@ -95,15 +96,15 @@ async fn create_noisy_tenant(region: &Region) -> Result<(), BenchError> {
     Ok(())
 }
 
-/// Returns an interval at which one batch per tick equals the quota.
+/// Returns a timer that ticks at the rate at which one batch per tick exactly uses up the quota.
 fn pace() -> Interval {
     let mut pace = interval(Duration::from_secs_f64(BATCH_BYTES as f64 / QUOTA as f64));
     pace.set_missed_tick_behavior(MissedTickBehavior::Skip);
     pace
 }
 
-/// Spawns the noisy tenant's clients, each on its own connection. They exit only on error. `stored` counts acknowledged
-/// bytes.
+/// Spawns the noisy tenant's clients, each on its own connection. They exit only on error, and add their acknowledged
+/// bytes to `stored_bytes`.
 async fn spawn_noisy_clients(
     region: &Region,
     stored: &Arc<AtomicU64>,

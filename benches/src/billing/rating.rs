@@ -21,7 +21,7 @@ use crate::plan::Bound;
 const ORIGIN: Origin = Origin { region: RegionId(1), incarnation: Incarnation(1) };
 const HOUR_MS: u64 = 3_600_000;
 const STREAMS_PER_TENANT: u64 = 10;
-/// Maximum number of rows that a node puts into one frame.
+/// Maximum number of usage rows that a node puts into one usage frame.
 const ROWS_PER_FRAME: usize = 2_000;
 
 const RATE_CARD: &str = r#"
@@ -180,7 +180,7 @@ fn to_error(error: impl ToString) -> BenchError {
     BenchError::other(error.to_string())
 }
 
-/// Times folding and rating, with a decode-only pass over the same frames as the baseline.
+/// Times applying a month of usage frames to a ledger and invoicing it. The baseline only decodes the same frames.
 ///
 /// # Errors
 /// Fails if the invoices do not match the frames.

@@ -20,7 +20,7 @@ pub async fn measure(bench: &Bench<'_>, scale: Scale) -> Result<Vec<Figure>, Ben
         (turn_timings(bench, scale, 3.0, 15.0), Quota { tenant: "default".into(), ..Quota::default() });
     let seconds = timings.measured.as_secs_f64();
 
-    // The client sends each batch to its partition's leader.
+    // The load reaches all three nodes, because the client sends each batch to its partition's leader.
     admin.put_quota(Quota { ingress_bytes_per_second: Some(BYTES_PER_SECOND), ..unlimited.clone() }).await?;
     let spread = bench
         .send(&cluster, STREAM, PublishLoad::max_rate(BatchMode::Batched, Some(4 * WINDOW)), timings)

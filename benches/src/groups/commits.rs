@@ -18,7 +18,7 @@ use crate::text::count;
 const STREAM: &str = "committed";
 const GROUPS: u64 = 1_000;
 const EVENTS: u64 = 100_000;
-/// Minimum for scaled-down runs, so that each commit still changes the position.
+/// Minimum number of events in a scaled-down run, so that each commit still changes the group's position.
 const MIN_EVENTS: u64 = 1_000;
 const CONNECTIONS: u64 = 8;
 const JOIN_CONCURRENCY: usize = 64;
@@ -92,7 +92,8 @@ impl Member {
         Ok(Self { client, stream, group, partitions, lanes })
     }
 
-    /// Commits all partitions in a loop. Returns the number of positions committed between `from` and `end`.
+    /// Commits all partitions in a loop. Returns the number of positions committed between `measure_start` and
+    /// `measure_end`.
     async fn commit(mut self, from: Instant, end: Instant) -> Result<u64, BenchError> {
         let stream = self.lanes.first().map(|lane| lane.lane.stream).unwrap_or_default();
         let mut committed = 0;

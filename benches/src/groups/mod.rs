@@ -48,7 +48,7 @@ async fn start_cluster(bench: &Bench<'_>, topology: Topology) -> Result<Cluster,
     Cluster::start(system, topology, &site::loopback(topology), bench.tools, bench.dir.to_path_buf()).await
 }
 
-/// Builds a figure for a duration in seconds that has no baseline.
+/// Builds a report figure that checks `elapsed` against `max_secs` and has no baseline.
 fn duration_figure(label: String, elapsed: Duration, max_secs: f64) -> Figure {
     let elapsed = elapsed.as_secs_f64();
     Figure {

@@ -32,7 +32,7 @@ pub async fn measure(bench: &Bench<'_>) -> Result<Vec<Figure>, BenchError> {
         active_members.assigned_partitions() == PARTITIONS as usize
     })
     .await?;
-    // Joining before this region knows the group would create a second group.
+    // Wait until the standby region knows the group, because joining earlier would create a second group.
     while admin.list_groups(Some(STREAM)).await?.is_empty() {
         if started.elapsed() > DEFAULT_TIMEOUT {
             return Err(BenchError::other("the other region does not hear of the group"));

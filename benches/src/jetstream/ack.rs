@@ -36,7 +36,7 @@ struct RawAck<'a> {
     #[serde(borrow, rename = "type")]
     kind: Option<&'a str>,
     seq: Option<u64>,
-    /// Set only in the final ack of a batch.
+    /// Number of messages in the batch. Set only in the batch's final ack.
     count: Option<u64>,
     #[serde(default)]
     duplicate: bool,
@@ -73,7 +73,7 @@ pub fn reply_subject(prefix: &str, due: Duration) -> String {
     format!("{prefix}.{}", due.as_nanos())
 }
 
-/// Extracts the due time from a single message's reply subject.
+/// Extracts the scheduled send time from the reply subject of an unbatched message.
 pub fn parse_due(subject: &str) -> Option<Duration> {
     let (_, nanos) = subject.rsplit_once('.')?;
     nanos.parse().ok().map(Duration::from_nanos)

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use super::{POLL_INTERVAL, check_timeout};
 use crate::error::BenchError;
 
-/// Timeout of a management call, far above any round trip that is measured.
+/// Timeout of a JetStream management call, far above the longest simulated network round trip.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A connection for management calls.
@@ -79,7 +79,7 @@ impl Api {
         Ok(())
     }
 
-    /// Creates a stream whose only subject is its name. `retention` is the retention policy; beyond `limit` bytes the
+    /// Creates a stream whose only subject is its name. `retention` is the retention policy; beyond `limit_bytes` the
     /// oldest messages are discarded.
     pub async fn create_stream(
         &self,
@@ -135,7 +135,7 @@ impl Api {
             "durable_name": consumer,
             "deliver_policy": "all",
             "ack_policy": "explicit",
-            // The default of 1,000 is less than the workers fetch in total.
+            // Unlimited, because the default of 1,000 is less than the workers fetch in total.
             "max_ack_pending": -1,
         });
         let request = json!({ "stream_name": stream, "config": config });

@@ -189,7 +189,7 @@ impl JetStream {
     /// # Errors
     /// Fails if a server does not stop.
     pub async fn shutdown(self) -> Result<(), BenchError> {
-        // Stop the dialling server first, so that it does not reconnect to a stopped one.
+        // Stop the servers in reverse order, so that a leaf server does not try to reconnect to the stopped hub.
         for server in self.servers.into_iter().rev() {
             server.shutdown().await?;
         }

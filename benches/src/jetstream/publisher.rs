@@ -18,7 +18,7 @@ use crate::DEFAULT_TIMEOUT;
 use crate::ack_tracker::AckTracker;
 use crate::error::BenchError;
 
-/// Messages per ack in batched mode. A window smaller than twice this value would stall between acks.
+/// Messages per ack in batched mode. An in-flight limit below twice this value would stall the publisher between acks.
 pub const ACK_EVERY: u16 = 64;
 
 /// How messages are published.
@@ -26,7 +26,7 @@ pub const ACK_EVERY: u16 = 64;
 pub enum Mode {
     /// Each message has its own ack.
     Single,
-    /// JetStream's fast batched ingest, with one ack per [`ACK_EVERY`] messages.
+    /// JetStream's fast batched ingest, with one ack per [`MESSAGES_PER_ACK`] messages.
     Batched,
 }
 
@@ -35,12 +35,12 @@ pub enum Mode {
 pub struct Publisher {
     client: Client,
     subject: Subject,
-    /// Prefix of the reply subjects.
     prefix: String,
     mode: Mode,
     sent: u64,
     tracker: Arc<AckTracker>,
-    /// Due times of the batched messages, in order. In single mode the reply subject carries the due time.
+    /// Scheduled send times of the batched messages, in order. Unused in single mode, where the reply subject carries
+    /// the time.
     due_times: mpsc::UnboundedSender<Duration>,
     /// Sends the total message count to the ack task once publishing is done.
     total_tx: oneshot::Sender<u64>,
@@ -56,7 +56,8 @@ impl Publisher {
     ) -> Result<Self, BenchError> {
         let callback_tracker = Arc::clone(&tracker);
         let options = ConnectOptions::new().event_callback(move |event| {
-            // The client would reconnect, and in-flight messages would never be acknowledged.
+            // Treat a disconnect as a failure, because the client would reconnect and in-flight messages would never
+            // be acknowledged.
             if !matches!(event, Event::Connected | Event::Draining | Event::Closed) {
                 callback_tracker
                     .record_failure(BenchError::other(format!("the publisher's connection: {event}")));
@@ -104,7 +105,7 @@ impl Publisher {
             let reply = ack::batch_reply_subject(&self.prefix, ACK_EVERY, self.sent + 1, Operation::End);
             self.client.publish_with_reply(self.subject, reply, Bytes::new()).await.map_err(to_error)?;
         }
-        // The ack task has already exited if something failed.
+        // Ignore a send error, because the ack task has already exited if a message failed.
         let _ = self.total_tx.send(self.sent);
         if timeout(DEFAULT_TIMEOUT, self.ack_task).await.is_err() {
             self.tracker.record_failure(BenchError::other("not every message was acknowledged in time"));

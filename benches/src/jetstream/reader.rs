@@ -19,7 +19,7 @@ const SUBSCRIPTION_CAPACITY: usize = 1 << 20;
 const HEARTBEAT_INTERVAL_NS: u64 = 5_000_000_000;
 const STALLED_HEADER: &str = "Nats-Consumer-Stalled";
 
-/// Reads one stream.
+/// Reads one JetStream stream from its first message.
 #[derive(Debug)]
 pub struct Reader {
     client: Client,
@@ -74,7 +74,7 @@ impl Reader {
         }
     }
 
-    /// Advances the window if a flow control message or heartbeat requests it.
+    /// Replies to a flow control message or stalled heartbeat, so that the server continues to deliver.
     async fn reply_to_flow_control(&self, message: Message) -> Result<(), BenchError> {
         let stalled = message.headers.as_ref().and_then(|headers| headers.get(STALLED_HEADER));
         let window = message.reply.or_else(|| stalled.map(|subject| subject.as_str().into()));

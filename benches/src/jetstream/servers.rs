@@ -18,10 +18,10 @@ use crate::usage::NodeProcess;
 
 /// Config of the first region, which accepts leaf node connections.
 const HUB_CONFIG: &str = include_str!("../../peers/jetstream/us.conf");
-/// Config of the other regions, which connect to the first.
+/// Config of the leaf regions, which connect to the hub in the first region.
 const LEAF_CONFIG: &str = include_str!("../../peers/jetstream/eu.conf");
 
-/// A running server.
+/// A running `nats-server` process.
 #[derive(Debug)]
 pub struct Server {
     /// Client listen address.
@@ -35,7 +35,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts the server and waits until it listens. It connects to `first` if that is given.
+    /// Starts the server and waits until it listens. If `hub` is given, the server connects to it as a leaf node.
     pub async fn start(
         binary: &Path,
         options: Options,

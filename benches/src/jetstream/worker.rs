@@ -38,7 +38,7 @@ impl Worker {
         Ok(Self { client, pull_subject, request, inbox, messages })
     }
 
-    /// Processes messages until the round is complete.
+    /// Processes messages until all messages of this benchmark round are acknowledged.
     ///
     /// # Errors
     /// Fails if a message is delivered twice or the connection is closed.

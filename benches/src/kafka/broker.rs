@@ -73,7 +73,8 @@ impl Broker {
     pub async fn stored_count(&self, topic: &str) -> Result<u64, BenchError> {
         let (config, topic) = (settings::reader(Tuning::Latency, self.address), topic.to_owned());
         spawn_blocking(move || {
-            // Use a new client each time: one that queried the topic too early caches that it does not exist.
+            // Use a new client each time, because a client that queried the topic too early caches that the topic does
+            // not exist.
             let consumer: BaseConsumer = config.create()?;
             let mut events = 0;
             for partition in 0..PARTITIONS {

@@ -10,7 +10,7 @@ use super::settings::{self, BROKER_HEAP, TOOL_HEAP, jvm_args};
 use crate::error::{BenchError, io};
 use crate::site::{Site, wait_until_listening};
 
-/// A running cluster.
+/// A running single-node Kafka cluster.
 pub struct Cluster {
     pub server: Server,
     /// Client handle of the broker.

@@ -88,8 +88,8 @@ impl PerfTests {
     }
 }
 
-/// Returns the rate in the last summary line, provided that the first covers all events. If there are two, the last
-/// excludes the warm-up.
+/// Returns the records per second in the producer tool's last summary line, which excludes the warm-up if there are
+/// two. `None` unless the first summary covers all `events`.
 fn parse_producer_rate(output: &str, events: u64) -> Option<f64> {
     let mut summaries = output.lines().filter(|line| line.ends_with(" ms 99.9th."));
     let total = summaries.next().filter(|line| line.starts_with(&format!("{events} records sent, ")))?;

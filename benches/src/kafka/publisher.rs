@@ -84,7 +84,7 @@ impl Publisher {
             .payload(&value[..]);
         let Err((mut error, mut record)) = self.producer.send(record) else { return Ok(()) };
         while error == KafkaError::MessageProduction(RDKafkaErrorCode::QueueFull) {
-            // The tracker already has the error.
+            // Stop retrying after a failed delivery. The tracker reports that error.
             if self.tracker.has_failed() {
                 return Ok(());
             }

@@ -11,18 +11,18 @@ use crate::limits::SyncRate;
 use crate::plan::VALUE_BYTES;
 use crate::text::{count, mib, ms};
 
-/// Measured seconds of a turn at full speed.
+/// Seconds measured in each repetition of a full-speed load.
 const MAX_RATE_SECS: f64 = 2.0;
-/// Measured seconds of a turn at a fixed rate.
+/// Seconds measured in each repetition of a fixed-rate load.
 const PACED_SECS: f64 = 3.0;
-/// Event rates that both servers sustain easily. The first measures the p99 of a request; the second, what most
-/// applications see.
+/// Fixed-rate loads (events per second, batching, label) that both servers sustain easily. The first measures single
+/// requests; the second is typical of applications.
 const PACED_LOADS: [(u64, Mode, &str); 2] =
     [(1_000, Mode::Single, "each in a request of its own"), (20_000, Mode::Batched, "as it batches them")];
-/// Events per turn of Kafka's performance tools.
+/// Number of events in each run of Kafka's performance tools.
 const TOOL_EVENTS: u64 = 400_000;
 
-// Each budget covers all turns of a figure. With start-up and warm-up they total about six minutes.
+// Each time budget covers all repetitions of one comparison. With start-up and warm-up they total about six minutes.
 const LIBRDKAFKA_TIME_BUDGET: Duration = Duration::from_secs(45);
 const LATENCY_TIME_BUDGET: Duration = Duration::from_secs(30);
 const TOOLS_TIME_BUDGET: Duration = Duration::from_secs(150);

@@ -29,7 +29,7 @@ use crate::usage::resident_bytes;
 
 const CONNECTIONS: u64 = 1_000;
 const MAX_MEMORY_MIB: f64 = 100.0;
-/// Kept below the listener's accept backlog.
+/// Connections opened at a time, fewer than the listener's accept backlog.
 const CONNECT_CONCURRENCY: usize = 64;
 const API_VERSIONS_VERSION: i16 = 3;
 const METADATA_VERSION: i16 = 12;

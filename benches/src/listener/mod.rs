@@ -27,8 +27,8 @@ use crate::{disk_baseline, limits};
 const CONNECTIONS: &str = "connections";
 const NAMES: [&str; 4] = [CONNECTIONS, "librdkafka", "latency", "tools"];
 const KAFKA_OPTIONS: Options = Options { flush: Flush::Default, tuning: Tuning::Throughput };
-/// Seconds after which no new warm-up round starts, for Meridian and Kafka. Meridian has no JIT, so one round is enough
-/// to fill its caches.
+/// Maximum warm-up time in seconds, for Meridian and for Kafka. Meridian's is short because it has no JIT compiler to
+/// warm up.
 const MAX_WARM_UP_SECS: [f64; 2] = [1.0, 50.0];
 
 /// Runs the benchmarks named in `only` (all if empty) in a new directory and returns a Markdown table.
@@ -51,7 +51,7 @@ pub async fn measure(scale: f64, only: &[String], dir: PathBuf) -> Result<String
             .await?;
     let listener = Broker::new(address)?;
     let ours = TestServer::new("meridian", &listener, cluster.nodes(), &dir);
-    // Measure connections first: memory freed after a load would be reused and hide their cost.
+    // Measure connections first, because they could reuse memory freed after a load, which would hide their cost.
     if figures.names.contains(&CONNECTIONS) {
         eprintln!("{CONNECTIONS}");
         let figure = connections::measure(&ours, figures.scale).await?;

@@ -25,7 +25,8 @@ use crate::{load, read};
 
 /// Unmeasured time at the start of each load. librdkafka may need half of it to obtain its producer ID.
 const LOAD_WARM_UP: Duration = Duration::from_secs(1);
-/// The warm-up covers every kind of request that is measured. Kafka's Java producer sends 16 KiB batches.
+/// Batching modes used in the warm-up, covering every kind of measured request. 16 KiB is the batch size of Kafka's
+/// Java producer.
 const WARM_UP_MODES: [Mode; 3] = [Mode::Single, Mode::Batches(16 << 10), Mode::Batched];
 /// Measured time for each warm-up mode.
 const WARM_UP_SAMPLE_DURATION: Duration = Duration::from_millis(250);

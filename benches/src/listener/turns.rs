@@ -13,14 +13,13 @@ const TURNS: u32 = 3;
 /// The throughput of one load.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Throughput {
-    /// Events per second.
     pub events: f64,
     /// Server CPU seconds per event. This distinguishes the servers even when the client is the bottleneck.
     cpu_per_event: f64,
 }
 
 impl Throughput {
-    /// `events` is the rate per second, and `usage` covers all `total` events.
+    /// `usage` is the server's resource usage for all `total_events` events.
     pub fn new(events: f64, total: u64, usage: &Usage) -> Self {
         Self { events, cpu_per_event: usage.server_cpu_secs() / total.max(1) as f64 }
     }

@@ -38,7 +38,7 @@ impl UnaryPublisher {
             ..PublishRequest::default()
         };
         let (mut client, tracker) = (self.client.clone(), Arc::clone(&self.tracker));
-        // The call is never retried.
+        // The call is never retried, because a retry could publish the event twice.
         self.in_flight.spawn(async move {
             let timeout_error = || BenchError::other("a unary publish was not answered in time");
             let response = match timeout(DEFAULT_TIMEOUT, client.publish(request)).await {

@@ -92,7 +92,8 @@ impl MeridianCluster {
         let region = |site| Region::new(site, &specs, credentials.clone());
         let regions: Vec<Region> = sites.iter().map(region).collect::<Result<_, _>>()?;
         if security == Security::On {
-            // The owner's key is added to the catalog when the first node starts.
+            // Wait until each region accepts the owner's API key, which reaches the catalog only after the first node
+            // starts.
             for region in &regions {
                 retry_while_rejected(async || region.client.admin().who_am_i().await).await?;
             }
@@ -124,7 +125,7 @@ impl MeridianCluster {
         Ok(all.into_iter().sum())
     }
 
-    /// Returns the I/O mode that the first region uses for large write rounds.
+    /// Returns the I/O mode that the first region uses for large write rounds (one write and fsync).
     pub fn io_mode(&self) -> Option<String> {
         self.nodes.iter().find_map(Node::parse_io_mode)
     }
@@ -194,7 +195,8 @@ impl MeridianCluster {
             let report: Report = verify(stream, &copies).await;
             let received: u64 = match self.retention_bytes {
                 None => report.events,
-                // Lanes start at 0, and all regions have the same end once they agree.
+                // A lane's end offset is its event count, because lanes start at 0. Any region's end will do once they
+                // agree.
                 Some(_) => report.lanes.iter().filter_map(|lane| lane.copies.first()?.end).sum(),
             };
             if report.agree && received == events {

@@ -23,7 +23,7 @@ use crate::ack_tracker::AckTracker;
 use crate::error::BenchError;
 use crate::plan::PARTITIONS;
 
-/// Due times of the unacknowledged events, by request ID.
+/// Scheduled send times of the unacknowledged events, by request ID.
 type InFlight = Arc<Mutex<HashMap<u64, Duration>>>;
 
 /// A request stream and the task that receives its responses.
@@ -62,7 +62,7 @@ impl StreamingPublisher {
         };
         self.in_flight.lock().insert(self.next_request_id, due);
         self.next_request_id += 1;
-        // The receiver is closed after a failure, and the tracker already has the error.
+        // Ignore a send error, because the channel closes only after a failure that the tracker already has.
         let _ = self.requests.send(request);
         Ok(())
     }

@@ -140,7 +140,7 @@ impl Node {
         value.ok_or_else(|| BenchError::other(format!("a node has no metric {name}")))
     }
 
-    /// Returns the I/O mode for large write rounds, or `None` if the node has not logged one yet.
+    /// Returns the I/O mode for large write rounds (one write and fsync), or `None` if the node has not logged one yet.
     pub fn parse_io_mode(&self) -> Option<String> {
         parse_io_mode(&read_logs(&self.dir))
     }
@@ -202,7 +202,7 @@ fn read_logs(dir: &Path) -> String {
     ["format.log", "serve.log"].map(|log| std::fs::read_to_string(dir.join(log)).unwrap_or_default()).concat()
 }
 
-/// Returns the last I/O mode that the log reports for large rounds.
+/// Returns the last I/O mode that the node's log output reports for large write rounds.
 fn parse_io_mode(log: &str) -> Option<String> {
     let line = log.lines().rfind(|line| {
         line.contains(" the faster I/O mode for this disk") && line.contains("rounds=\"large\"")

@@ -25,7 +25,7 @@ pub struct SdkPublisher {
 /// An event that awaits its ack.
 struct PendingEvent {
     due: Duration,
-    /// Time at which the SDK accepted the event, on the load's clock.
+    /// Time from the start of the load until the SDK accepted the event.
     enqueued_at: Duration,
     delivery: Delivery,
 }
@@ -49,7 +49,7 @@ impl SdkPublisher {
     /// Enqueues one event.
     pub async fn send(&mut self, key: Bytes, value: Bytes, due: Duration) -> Result<(), BenchError> {
         let delivery = self.publisher.send(Event::new(value).with_key(key)).await?;
-        // The receiver is closed after a failure, and the tracker already has the error.
+        // Ignore a send error, because the channel closes only after a failure that the tracker already has.
         let _ = self.deliveries.send(PendingEvent { due, enqueued_at: self.tracker.clock().now(), delivery });
         Ok(())
     }

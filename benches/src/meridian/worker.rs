@@ -43,7 +43,7 @@ impl Worker {
         Ok(connected)
     }
 
-    /// Processes events until the round is complete.
+    /// Processes events until all events of this benchmark round are acknowledged.
     ///
     /// # Errors
     /// Fails if a lease is lost or an event is delivered twice.

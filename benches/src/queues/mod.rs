@@ -50,7 +50,7 @@ static PEERS: [Peer; 4] = [
 ];
 
 const STREAM: &str = "jobs";
-/// Events published before each round and processed during it.
+/// Number of events in the backlog that the workers drain in one benchmark round.
 const EVENTS_PER_ROUND: u64 = 100_000;
 /// Number of rounds measured after the warm-up.
 const MEASURED_ROUNDS: u32 = 3;

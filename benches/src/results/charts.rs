@@ -24,7 +24,7 @@ const SHADES: [RGBColor; 5] = [
     RGBColor(127, 127, 127),
 ];
 
-/// Returns a case's colour. Each system has a fixed one, except in rows that compare only Meridian cases.
+/// Returns a case's colour. Each system has a fixed one, except in benchmarks that compare only Meridian cases.
 fn colour(row: &Row, index: usize) -> RGBColor {
     let is_meridian_only = row.cases.iter().all(|case| matches!(case.system, System::Meridian(_)));
     match row.cases[index].system {
@@ -181,7 +181,8 @@ fn latency_chart(row: &Row, records: &[Record]) -> Result<Option<Chart>, BenchEr
     Ok(Some(Chart { name: format!("{}.svg", row.name), title, svg }))
 }
 
-/// Returns the median over turns at each percentile, with x in nines: 90 % is 1 and 99 % is 2.
+/// Returns the median latency over all repetitions at each percentile. The x value is the number of nines: 90 % is 1
+/// and 99 % is 2.
 fn median_curve(latencies: &[&Quantiles]) -> Vec<(f64, f64)> {
     let Some(first) = latencies.first() else { return Vec::new() };
     let point_at = |index: usize, percentile: f64| {

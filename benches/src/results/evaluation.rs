@@ -10,7 +10,7 @@ pub struct Evaluation {
     pub ours: Option<f64>,
     /// Median of the baseline case over all turns.
     pub theirs: Option<f64>,
-    /// The ratio or difference of the medians, or `ours` if there is no baseline.
+    /// The ratio or difference of the medians, or `subject_median` if there is no baseline.
     pub value: Option<f64>,
     /// Minimum and maximum of the per-turn comparisons.
     pub range: Option<(f64, f64)>,

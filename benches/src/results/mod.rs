@@ -33,7 +33,7 @@ pub struct Report<'a> {
     pub bench_profile: Profile,
     /// Cargo profile of the server binary, if known.
     pub server_profile: Option<Profile>,
-    /// Machine limits measured before and after the rows.
+    /// The machine's raw performance, measured before and after the benchmarks.
     pub limits: &'a [MachineLimits; 2],
     pub records: &'a [Record],
     /// Duration of this invocation, excluding earlier parts of a resumed run.
@@ -220,7 +220,7 @@ impl Report<'_> {
         text + &table.finish() + &self.io_modes_note()
     }
 
-    /// Summarises the I/O modes that Meridian chose. It picks whichever is faster on the disk.
+    /// Summarises the disk I/O modes that Meridian chose for large writes.
     fn io_modes_note(&self) -> String {
         let outcomes = self.records.iter().filter_map(|record| record.result.as_ref().ok());
         let mut modes: Vec<&str> = outcomes.filter_map(|outcome| outcome.way.as_deref()).collect();
@@ -275,7 +275,7 @@ impl Report<'_> {
         text
     }
 
-    /// Lists the row's failed and invalid turns and its notes.
+    /// Lists the benchmark's failed and invalid repetitions, and its notes.
     fn problems(&self, row: &Row) -> String {
         let row_records = self.records.iter().filter(|record| record.row == row.name);
         let describe = |record: &Record| {

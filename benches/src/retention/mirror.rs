@@ -31,8 +31,8 @@ const FILE_BYTES: f64 = (64 << 20) as f64;
 /// Long enough for every system to discard as much as it ingests. A node recycles at most as many files as it recently
 /// filled, so a shorter period may leave too few.
 const FULL_SPEED_DURATION: Duration = Duration::from_secs(32);
-/// Events per second that fill a file every three seconds. Recycled files are deleted after five seconds without a
-/// filled file.
+/// An event rate that fills a volume file every three seconds, because a node deletes its recycled files after five
+/// seconds without filling one.
 const SLOW_RATE: u64 = 20_000;
 /// Files are usually recycled within 30 seconds, but a busy node checks only once a minute.
 const RECYCLE_TIMEOUT: Duration = Duration::from_secs(90);
@@ -40,7 +40,6 @@ const MAX_ATTEMPTS: usize = 3;
 
 /// The result of one case in one turn.
 struct TurnResult {
-    /// Events per second.
     rate: f64,
     /// Number of files that both regions started writing during the load.
     files_started: u64,

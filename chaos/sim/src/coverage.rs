@@ -25,7 +25,7 @@ impl Coverage {
         self.counts.get(name).copied().unwrap_or(0)
     }
 
-    /// Adds the counters of another history.
+    /// Adds the counters of another simulation run.
     pub fn merge(&mut self, other: &Self) {
         for (name, count) in &other.counts {
             self.add(name.clone(), *count);

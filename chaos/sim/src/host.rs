@@ -19,11 +19,10 @@ pub struct UnappliedFrame {
 #[derive(Clone, Copy, Debug)]
 pub struct FollowerFeed {
     pub epoch: LeaderEpoch,
-    /// The next frame to send.
     pub next: Seq,
-    /// Last committed mark sent to the follower.
+    /// Last committed seq sent to the follower.
     pub sent_committed: Seq,
-    /// Connection that carries the feed. The feed ends when it closes.
+    /// Connection to the follower. Replication to the follower stops when the connection closes.
     pub connection: u64,
     /// Whether a send is already scheduled.
     pub scheduled: bool,
@@ -40,7 +39,7 @@ pub enum PendingRequest {
     Confirm { connection: u64, from: Seq, chain_before: Chain },
 }
 
-/// A shard in a process.
+/// One shard's replica in a simulated process, with the state that the production shard task keeps.
 pub struct ShardHost {
     pub home: ShardKind,
     pub replica: Replica,
@@ -48,29 +47,29 @@ pub struct ShardHost {
     /// The replica's log as built from its effects, for the checkers. Frame n is at index n − 1.
     pub log: Vec<Frame>,
     pub to_submit: Vec<Entry>,
-    /// Last applied mark submitted to the volume.
+    /// Last applied seq submitted to the volume.
     pub written_mark: Seq,
     pub mark_scheduled: bool,
     pub totals: Totals,
     pub applied_hlc: Hlc,
     pub fault: Option<ReplicationError>,
-    /// Unanswered fences, each with its epoch and sender.
+    /// Unanswered requests to promise a leader epoch, each with that epoch and its sender.
     pub fences: Vec<(LeaderEpoch, NodeId)>,
     pub pending_requests: BTreeMap<RequestId, PendingRequest>,
     pub feeds: BTreeMap<NodeId, FollowerFeed>,
-    /// Replica set of this replica's latest leadership.
+    /// The replica set with which this replica was last elected leader.
     pub replica_set: Option<ReplicaSet>,
     /// The last observed leader epoch, and the flushed seq that the leader counted for each node in it.
     pub counted_flushes: (LeaderEpoch, BTreeMap<NodeId, Seq>),
-    /// Committed mark up to which the checkers have run.
+    /// Committed seq up to which the checkers have run.
     pub checked_committed: Seq,
-    /// Whether a progress report to the link is scheduled.
+    /// Whether this mirror's next progress report to its cross-region link is scheduled.
     pub report_scheduled: bool,
-    /// Whether a query for the latest epoch started by placement is in flight.
+    /// Whether the replica is waiting for placement to report the shard's latest leader epoch.
     pub querying_placement: bool,
     /// For a past incarnation's shard, the seq from which unapplied frames are discarded.
     pub discard_from: Option<Seq>,
-    /// Applied mark recovered from the volume.
+    /// Applied seq that recovery found in the volume.
     pub recovered_applied: Seq,
     /// Frames buffered until the checkpoint before them can be applied.
     pub skip_buffer: CheckpointQueue,
@@ -82,7 +81,7 @@ pub struct ShardHost {
 }
 
 impl ShardHost {
-    /// Queues an applied mark for the volume, if it has advanced.
+    /// Queues a write of the applied seq to the volume, if the seq has advanced.
     pub fn queue_applied_mark(&mut self, shard: ShardId) {
         let through = self.replica.marks().applied;
         if through > self.written_mark {
@@ -96,7 +95,7 @@ impl ShardHost {
         Some(LogPoint { seq, epoch: header.log_epoch, chain: header.chain })
     }
 
-    /// Returns up to `max` frames starting at `from`, for sending to a follower.
+    /// Returns up to `max_frames` frames starting at `from`, for sending to a follower.
     pub fn log_from(&self, from: Seq, max: usize) -> Vec<Frame> {
         let skip = usize::try_from(from.0.saturating_sub(1)).unwrap_or(usize::MAX);
         self.log.iter().skip(skip).take(max).cloned().collect()

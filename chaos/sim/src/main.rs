@@ -158,7 +158,7 @@ fn replay(seed: u64, trace: bool, mutant: Option<Mutant>) -> ExitCode {
     let outcome = run::history(seed, mutant, trace);
     let mut out = io::stdout().lock();
     for line in &outcome.lines {
-        // The reader closed the pipe, as `head` does.
+        // A write fails if the reader has closed stdout, as `head` does.
         if writeln!(out, "{line}").is_err() {
             return ExitCode::FAILURE;
         }

@@ -6,15 +6,15 @@ use meridian_types::mutant::Mutant;
 use crate::check::{Invariant, Violation};
 use crate::run;
 
-/// The result of searching for a seed that catches a mutant.
+/// The result of searching for a seed that exposes a mutant (a deliberately injected bug).
 #[derive(Clone, Debug)]
 pub struct MutantResult {
     pub mutant: Mutant,
-    /// First seed in which the expected checker caught the mutant and which passes without it, with the violation.
+    /// The first seed in which the expected checker caught the mutant, with the violation. The seed passes without the
+    /// mutant.
     pub caught_by: Option<(u64, Violation)>,
     /// Number of earlier seeds in which another checker failed first. One bug often violates several invariants.
     pub other_violations: usize,
-    /// Number of seeds tried.
     pub seeds_tried: u64,
 }
 
@@ -59,7 +59,7 @@ pub fn violated_invariant(mutant: Mutant) -> Invariant {
     }
 }
 
-/// Runs up to `seeds` seeds starting at `from`, until one catches the mutant.
+/// Runs up to `max_seeds` seeds starting at `first_seed`, until one exposes the mutant.
 pub fn catch(mutant: Mutant, from: u64, seeds: u64, jobs: usize) -> MutantResult {
     let mut first: Option<(u64, Violation)> = None;
     let mut other_violations = Vec::new();

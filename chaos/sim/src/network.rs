@@ -7,14 +7,14 @@ use meridian_types::NodeId;
 /// Tracks the cuts and connections between nodes.
 #[derive(Debug, Default)]
 pub struct Network {
-    /// Number of active cuts in each direction.
+    /// Number of overlapping faults that block each direction between two nodes.
     cuts: BTreeMap<(NodeId, NodeId), u32>,
     /// Current connection ID of each pair, lower node first.
     connections: BTreeMap<(NodeId, NodeId), u64>,
     last_connection_id: u64,
     /// Arrival time of the last ordered message in each direction.
     arrivals: BTreeMap<(NodeId, NodeId, bool), u64>,
-    /// Pairs that were reset and have not reconnected.
+    /// Pairs of nodes whose connection was reset and has not reopened.
     pub down: BTreeSet<(NodeId, NodeId)>,
 }
 
@@ -29,7 +29,7 @@ impl Network {
         from == to || !self.cuts.contains_key(&(from, to))
     }
 
-    /// Returns whether both directions are open.
+    /// Returns whether messages pass in both directions between `a` and `b`.
     pub fn is_connected(&self, a: NodeId, b: NodeId) -> bool {
         self.is_open(a, b) && self.is_open(b, a)
     }

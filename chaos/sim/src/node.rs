@@ -41,7 +41,6 @@ pub struct Node {
     pub disk: SimDisk,
     pub kv: Arc<MemoryKeyValue>,
     pub boot: u64,
-    /// Clock skew in milliseconds.
     pub clock_skew_ms: i64,
     /// Model of the logs synced to this node's disk, for the checkers.
     pub stored: BTreeMap<ShardId, StoredLog>,
@@ -55,7 +54,7 @@ pub struct Node {
     pub origin: Origin,
     pub group: usize,
     pub process: Option<Process>,
-    /// Like `stored`, but including the round that was being written when the process stopped.
+    /// Like `stored_logs`, but including the entries that were being written when the process stopped.
     pub in_flight: BTreeMap<ShardId, StoredLog>,
     /// Time until which the process is paused.
     pub frozen_until: u64,
@@ -63,7 +62,8 @@ pub struct Node {
     pub disk_full: bool,
     /// Whether bits have been flipped on the disk.
     pub bits_flipped: bool,
-    /// Last synced round. Its intact header proves that all earlier rounds were synced.
+    /// Number of the last synced write round (one write and fsync). Its intact header proves that all earlier rounds
+    /// were synced.
     pub last_synced_round: u64,
 }
 
@@ -77,9 +77,9 @@ pub struct Process {
     pub hosts: BTreeMap<ShardId, ShardHost>,
     pub queue: WriteQueue,
     pub round_scheduled: bool,
-    /// Progress of file settling, used when retention is enabled.
+    /// Progress of volume file compaction, used when retention is enabled.
     pub settler: Settler,
-    /// An entry being written outside the queue.
+    /// An entry being written straight to the volume, bypassing `write_queue`.
     pub direct_write: Option<Entry>,
     pub next_request: u64,
     /// Incoming links, by source region index.
@@ -87,7 +87,8 @@ pub struct Process {
     /// Sessions of mirrors that read from this node, by connection ID.
     pub sessions: BTreeMap<u64, SourceSession>,
     pub durable_marks: DurableMarks,
-    /// Each node's last heartbeat and its arrival time, used to initialise a driver that starts here.
+    /// Each node's last heartbeat and its arrival time, used to initialise a placement driver that starts in this
+    /// process.
     pub heartbeats: BTreeMap<NodeId, (Heartbeat, Timestamp)>,
     /// Delivery time of the latest sync notification, which keeps notifications in order.
     pub synced_at: u64,
@@ -95,7 +96,7 @@ pub struct Process {
     pub has_hidden_data: bool,
 }
 
-/// The mirror's end of a link.
+/// The receiving end of a cross-region link, on the mirror's node.
 pub struct MirrorLink {
     pub core: Connections,
     /// Open connections, with their simulated connection IDs.
@@ -106,7 +107,7 @@ pub struct MirrorLink {
     pub attempts: u32,
 }
 
-/// The source's end of a link.
+/// The sending end of a cross-region link, on the source node.
 pub struct SourceSession {
     pub feed: Feed,
     pub mirror_node: NodeId,
@@ -163,8 +164,8 @@ impl Node {
         let index = Arc::new(Index::open(self.kv.clone()).map_err(|e| e.to_string())?);
         let applied = |shard| index.applied(shard).ok().flatten().map_or(Seq::ZERO, |mark| mark.seq);
         let disk: Arc<dyn Disk> = Arc::new(self.disk.clone());
-        // Damage in skipped files is only detected on read, and the simulation does not read everything, so a damaged
-        // disk is replayed in full.
+        // Replay a damaged disk in full, because damage in skipped files is only detected on read and the simulation
+        // does not read everything.
         let replay_point =
             ReplayPoint::load(&index).map_err(|e| e.to_string())?.filter(|_| !self.bits_flipped);
         let (volume, recovered) = Volume::open_at(disk, config, replay_point.as_ref(), &applied)
@@ -279,7 +280,8 @@ impl Process {
         for (seq, location) in std::mem::take(&mut opening.replay) {
             let frame = self.volume.reader().read_expecting(location, id, seq).map_err(|e| error(&e))?;
             if frame.header.kind == FrameKind::Checkpoint {
-                // As in production startup: all earlier frames had been applied when the checkpoint was accepted.
+                // Apply all earlier frames first, as production startup does, because they had been applied when the
+                // checkpoint was accepted.
                 let before: Vec<FrameEffects> = host.unapplied.drain(..).map(|frame| frame.effects).collect();
                 self.index.apply(id, &before).map_err(|e| error(&e))?;
                 let dropped = DroppedRun::from_checkpoint(&frame).map_err(|e| error(&e))?;
@@ -427,7 +429,8 @@ impl Process {
         }
     }
 
-    /// Returns up to `max` frames starting at `from`, for sending to a follower. A checkpoint replaces deleted frames.
+    /// Returns up to `max_frames` frames starting at `from`, for sending to a follower. A checkpoint replaces deleted
+    /// frames.
     pub fn log_from(&self, shard: ShardId, from: Seq, max: usize) -> Vec<Frame> {
         let Some(host) = self.hosts.get(&shard) else { return Vec::new() };
         if !host.has_dropped || from > host.replica.marks().applied {
@@ -445,7 +448,7 @@ impl Process {
         self.reader.newest_point(shard, seq, epoch).ok()
     }
 
-    /// Returns whether the process knows of no damaged frames and no log is in doubt.
+    /// Returns whether the process knows of no damaged frames and of no log that may have lost frames.
     pub fn is_intact(&self) -> bool {
         self.reader.quarantine().first_per_shard().is_empty()
             && self.hosts.values().all(|host| host.replica.doubt_from().is_none())

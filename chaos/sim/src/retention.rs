@@ -7,7 +7,7 @@ use meridian_types::Cursor;
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt as _, SeedableRng as _};
 
-/// The retention policies and timings of one history.
+/// The retention policies and timings of one simulation run.
 #[derive(Clone, Debug)]
 pub struct Retention {
     /// Policy of each region, by region index.
@@ -19,8 +19,8 @@ pub struct Retention {
 }
 
 impl Retention {
-    /// Chooses random settings. Uses a separate generator, so that the rest of the history draws the same numbers as
-    /// without retention.
+    /// Chooses random settings from a separate generator, so that retention does not change the run's other random
+    /// choices.
     pub fn random(seed: u64, regions: usize) -> Self {
         let mut rng = Rng::seed_from_u64(!seed);
         let policies = |_| LaneRetention {

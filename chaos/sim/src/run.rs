@@ -13,12 +13,12 @@ use crate::cluster::SimCluster;
 use crate::coverage::Coverage;
 use crate::delivery;
 
-/// Minimum number of client operations in a history.
+/// Minimum number of client operations in a simulation run.
 pub const MIN_OPERATIONS: u64 = 100;
-/// Minimum number of faults in a history.
+/// Minimum number of faults in a simulation run.
 pub const MIN_FAULT_COUNT: u64 = 3;
 
-/// The result of a history.
+/// The result of simulating one seed.
 #[derive(Debug)]
 pub struct Outcome {
     pub seed: u64,
@@ -29,18 +29,16 @@ pub struct Outcome {
     pub coverage: Coverage,
     /// Number of simulation events processed.
     pub events: u64,
-    /// Number of client operations.
     pub operations: u64,
     /// Number of faults and operator actions.
     pub faults: u64,
-    /// Simulated duration in µs.
     pub duration_us: u64,
     /// Trace lines, if they were requested.
     pub lines: Vec<String>,
 }
 
 impl Outcome {
-    /// Returns whether the history passed with too few operations or faults to be meaningful.
+    /// Returns whether the run passed with too few operations or faults to be meaningful.
     pub fn is_too_short(&self) -> bool {
         self.violation.is_none() && (self.operations < MIN_OPERATIONS || self.faults < MIN_FAULT_COUNT)
     }
@@ -68,7 +66,7 @@ fn install_panic_hook() {
     });
 }
 
-/// Runs one history, with `mutant` enabled in the cores if given.
+/// Simulates one seed, with the bug `mutant` injected into the production code if given.
 pub fn history(seed: u64, mutant: Option<Mutant>, keep_trace: bool) -> Outcome {
     install_panic_hook();
     PANIC_MESSAGE.set(Some(String::new()));
@@ -111,8 +109,8 @@ fn with<T>(mutant: Option<Mutant>, work: impl FnOnce() -> T) -> T {
     work()
 }
 
-/// Runs the histories of `seeds` on `jobs` threads. `on_outcome` is called for each, in any order, and returns whether
-/// to start more.
+/// Simulates `seeds` on `jobs` threads. `on_outcome` is called for each seed, in any order, and returns whether to
+/// start more.
 pub fn histories(
     seeds: std::ops::Range<u64>,
     jobs: usize,

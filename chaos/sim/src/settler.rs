@@ -6,19 +6,19 @@ use meridian_storage::index::{CompactionResult, Index};
 use meridian_storage::{Entry, FrameLocation, Volume};
 use meridian_types::ShardId;
 
-/// Maximum bytes written in one step.
+/// Maximum bytes rewritten in one compaction step.
 const MAX_STEP_BYTES: usize = 6_000;
 
 /// Moves live frames out of files, so that the files can be released.
 #[derive(Debug, Default)]
 pub struct Settler {
-    /// Files to settle in this pass.
+    /// Volume files still to be compacted in this retention pass.
     pub pending_files: Vec<u64>,
-    /// The file being settled.
+    /// The number of the file being compacted, and its compaction plan.
     settling: Option<(u64, Compaction)>,
     /// The current step, which is written to the volume and then recorded in the index.
     step: Option<CompactionStep>,
-    /// Files that are settled but not yet released, each with its last round.
+    /// Files that are compacted but not yet released, each with the number of its last write round.
     pub settled_files: Vec<(u64, u64)>,
 }
 

@@ -7,7 +7,7 @@ use meridian_metadata::driver;
 use rand::RngExt as _;
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 
-/// Relative frequency of each fault in a history. 0 disables the fault.
+/// Relative frequency of each fault in a simulation run. 0 disables the fault.
 #[derive(Clone, Debug, Default)]
 pub struct FaultWeights {
     pub crash: u32,
@@ -37,7 +37,7 @@ pub struct FaultWeights {
     pub lose_disks: u32,
 }
 
-/// The configuration of one history. Times are in µs.
+/// The randomly chosen topology, delays and fault weights of one simulation run.
 #[derive(Clone, Debug)]
 pub struct SwarmConfig {
     pub regions: usize,
@@ -73,7 +73,7 @@ pub struct SwarmConfig {
     pub credit_bytes: u64,
     /// Average interval between index flushes.
     pub index_flush_interval: u64,
-    /// Percentage of promises and elections that are followed by a fault on a node involved.
+    /// Chance, in per cent, of a fault on a node just after it promises a leader epoch or becomes leader.
     pub targeted_fault_percent: u32,
 }
 
@@ -114,9 +114,9 @@ impl SwarmConfig {
         for weight in all {
             *weight = [0, 0, 1, 2, 6][rng.random_range(0..5)];
         }
-        // A history without any fault tests little.
+        // Always enable crashes, because a run without any fault tests little.
         weights.crash += 1;
-        // These faults last long and would crowd out the others.
+        // Keep region loss, long WAN cuts and disk loss rare, because they last long and would crowd out other faults.
         weights.region_lost = weights.region_lost.min(1);
         weights.long_wan_cut = weights.long_wan_cut.min(1);
         weights.lose_disks = weights.lose_disks.min(1);

@@ -23,7 +23,7 @@ impl Trace {
         }
     }
 
-    /// Adds a line; `now` in microseconds.
+    /// Adds a line stamped with the simulated time.
     pub fn line(&mut self, now: u64, message: fmt::Arguments<'_>) {
         self.line.clear();
         let _ = write!(self.line, "{:>5}.{:06} ", now / 1_000_000, now % 1_000_000);

@@ -35,7 +35,7 @@ pub struct Submission {
 pub struct WriteQueue {
     incoming: VecDeque<Submission>,
     pending: VecDeque<Submission>,
-    /// The round that is being written.
+    /// Entries of the write round (one write and fsync) in progress.
     round: Option<Vec<Entry>>,
     /// Number of frames not written because a later truncation removed them.
     pub skipped: u64,
@@ -92,7 +92,7 @@ impl WriteQueue {
         self.incoming.is_empty() && self.pending.is_empty() && self.round.is_none()
     }
 
-    /// Returns whether no round is being written and nothing is queued for `shard`.
+    /// Returns whether no write is in progress and nothing is queued for `shard`.
     pub fn is_idle_for(&self, shard: ShardId) -> bool {
         let lacks_shard = |queue: &VecDeque<Submission>| queue.iter().all(|queued| queued.shard != shard);
         self.round.is_none() && lacks_shard(&self.incoming) && lacks_shard(&self.pending)
@@ -102,7 +102,8 @@ impl WriteQueue {
         self.round.is_some()
     }
 
-    /// Assembles the next round. Returns false if there is nothing to write.
+    /// Collects queued entries into the next write round (one write and fsync). Returns false if there is nothing to
+    /// write.
     pub fn start_round(&mut self, max_bytes: usize) -> bool {
         for mut submission in std::mem::take(&mut self.incoming) {
             for index in 0..submission.entries.len() {
@@ -135,12 +136,12 @@ impl WriteQueue {
         has_work
     }
 
-    /// Returns the entries of the round being written.
+    /// Returns the entries of the write round in progress.
     pub fn round(&self) -> &[Entry] {
         self.round.as_deref().unwrap_or_default()
     }
 
-    /// Marks the round as synced and returns the completed submissions.
+    /// Marks the current write round as synced and returns the completed submissions.
     pub fn finish_round(&mut self, locations: Vec<Option<FrameLocation>>) -> Vec<(ShardId, Completion)> {
         self.round = None;
         let mut locations = locations.into_iter();

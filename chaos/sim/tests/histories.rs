@@ -8,7 +8,7 @@ use meridian_sim::coverage::Coverage;
 use meridian_sim::{mutants, run};
 use meridian_types::mutant::Mutant;
 
-/// Returns the seeds to run. `MERIDIAN_SEED` selects a single seed, and `MERIDIAN_SEEDS` multiplies `base`.
+/// Returns the seeds to run. `MERIDIAN_SEED` selects a single seed, and `MERIDIAN_SEEDS` multiplies `base_count`.
 fn seeds(base: u64) -> Range<u64> {
     let number = |name| std::env::var(name).ok().map(|n| n.parse::<u64>().expect("a number"));
     match number("MERIDIAN_SEED") {
@@ -48,7 +48,7 @@ fn invariants_hold_and_coverage_is_complete() {
 
 #[test]
 fn checkers_catch_mutants() {
-    // These three need hundreds of histories or more, so only `make sim-mutants` runs them.
+    // These mutants take hundreds of seeds or more to catch, so only `make sim-mutants` runs them.
     let rare = [Mutant::OneMajority, Mutant::DoubtCounts, Mutant::DoubtFollowsAtOnce];
     for mutant in Mutant::ALL.into_iter().filter(|mutant| !rare.contains(mutant)) {
         let (result, invariant) = (mutants::catch(mutant, 0, 600, 2), mutants::violated_invariant(mutant));

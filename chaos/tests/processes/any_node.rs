@@ -27,7 +27,7 @@ const STREAM: &str = "any-node";
 const PARTITIONS: u32 = 24;
 const RATE: u32 = 400;
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// A small credit window, so that every source has to be polled repeatedly.
+/// A small flow-control window, so that the serving node has to poll every replica repeatedly.
 const CREDIT_BYTES: u64 = 64 * 1024;
 
 fn runtime() -> Runtime {
@@ -51,7 +51,7 @@ fn channel(runtime: &Runtime, endpoint: &str) -> Channel {
 /// Event values by partition.
 type Lanes = BTreeMap<u32, Vec<String>>;
 
-/// A reader's progress.
+/// How many events a subscription has received, and whether it has caught up.
 #[derive(Clone, Debug, Default)]
 struct ReaderProgress {
     events: u64,
@@ -79,7 +79,7 @@ impl Subscriber {
         self.progress.borrow().clone()
     }
 
-    /// Waits until the reader has `events` events and is caught up, and returns them.
+    /// Waits until the reader has received `events` events and is caught up, and returns their values.
     fn finish(self, runtime: &Runtime, events: u64) -> Lanes {
         self.total.send_replace(Some(events));
         let result = runtime.block_on(async { tokio::time::timeout(TIMEOUT, self.task).await });
@@ -175,7 +175,7 @@ fn assert_nodes_agree(runtime: &Runtime, cluster: &TestCluster, lanes: &Lanes) {
     for node in cluster.node_names() {
         let channel = channel(runtime, cluster.endpoint(&node));
         let listed = wait_until(&format!("{node} lists everything"), TIMEOUT, || {
-            // A follower applies events shortly after its leader acknowledges them.
+            // Retry the listing, because a follower applies events shortly after its leader acknowledges them.
             let listed = list_lanes(runtime, &channel).map_err(|status| format!("{status:?}"))?;
             let ends: BTreeMap<u32, u64> = listed
                 .lanes
@@ -275,7 +275,8 @@ fn every_node_serves_all_lanes_during_moves_and_kills() {
         &mut load,
         &drained_reader,
     );
-    // Open another subscription on the empty node, and some on other nodes. None may be interrupted.
+    // Open more subscriptions, on the drained node and on three others. The following faults must interrupt none of
+    // them.
     let others: Vec<(String, Subscriber)> = ["us-1", "us-3", "us-4", "us-5"]
         .map(|node| (node.to_owned(), Subscriber::start(&runtime, &cluster, node)))
         .into();

@@ -25,7 +25,7 @@ use tonic::transport::{Channel, Endpoint};
 const STREAM: &str = "flood";
 const MIB: usize = 1 << 20;
 const FLOOD_DURATION: Duration = Duration::from_secs(6);
-/// Must match `slow_reader` in `settings`.
+/// Must match `slow_reader` in `set_small_limits`.
 const SLOW_READER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Number of flooding connections. Each has `PUBLISHES_IN_FLIGHT` publishes of 4 MiB outstanding, 1 GiB in total.
 const FLOOD_CONNECTIONS: usize = 32;
@@ -171,8 +171,8 @@ impl BatchCall {
     }
 }
 
-/// Sends batches without reading responses until the node closes the call. On timeout, returns the number sent as an
-/// error.
+/// Sends batches without reading responses until the node closes the call. On timeout, the error is the number of
+/// batches sent.
 async fn publish_without_reading(
     BatchCall { requests, responses }: BatchCall,
     deadline: Instant,
@@ -185,7 +185,7 @@ async fn publish_without_reading(
         let request = v1::PublishBatchesRequest {
             request_id,
             stream: stream(),
-            // Use a separate partition, because the events in the others are checked.
+            // Use a separate partition, because the test checks the events in partitions 0 to 3.
             partition: 4,
             batch: batch.clone(),
             ..v1::PublishBatchesRequest::default()
@@ -332,7 +332,7 @@ async fn run_abusive_clients(endpoint: String) -> FloodResult {
     for _ in 0..STALLED_READERS {
         stalled_readers.push(open_stalled_reader(&endpoint).await);
     }
-    // Open these before the flood uses up all request slots.
+    // Open the `PublishBatches` calls before the flood uses up all request slots.
     let mut batches = Vec::new();
     for _ in 0..4 {
         batches.push(BatchCall::open(&endpoint).await);
@@ -365,7 +365,7 @@ async fn run_abusive_clients(endpoint: String) -> FloodResult {
     }
     let aborted = partial_sender.await.expect("a client");
     print_line(&format!("backpressure: {aborted} messages that never came whole were given up"));
-    // The stalled readers were disconnected long ago, with any error.
+    // The node must have disconnected each stalled reader by now. Any error is accepted.
     for mut responses in stalled_readers {
         let read = async {
             let mut bytes = 0;

@@ -21,14 +21,14 @@ fn line(number: u64) -> String {
     format!(r#"{{"number":{number},"marker":"event-{number}-of-the-damage-test"}}"#)
 }
 
-/// Returns the file and offset of every occurrence of `bytes` in a volume.
+/// Returns the file and byte offset of every occurrence of `bytes` in a volume.
 fn find_in_volume(dir: &Path, bytes: &[u8]) -> Vec<(PathBuf, u64)> {
     let mut locations = Vec::new();
     for entry in std::fs::read_dir(dir.join("volume")).expect("a node has a volume") {
         let path = entry.expect("an entry").path();
         let content = match std::fs::read(&path) {
             Ok(content) => content,
-            // An empty preallocated file was just renamed.
+            // Skip a file that vanished, because the node may just have renamed an empty preallocated file.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
             Err(error) => panic!("{} cannot be read: {error}", path.display()),
         };
@@ -98,7 +98,7 @@ fn digests(runtime: &Runtime, cluster: &TestCluster, node: &str) -> BTreeMap<Lan
         .unwrap_or_else(|offset| panic!("{node} is damaged at offset {offset}"))
 }
 
-/// Like `digests`, but returns the first damaged offset as an error.
+/// Like `lane_digests`, but returns the first damaged event offset as an error.
 fn digests_or_damage(
     runtime: &Runtime,
     cluster: &TestCluster,
@@ -121,7 +121,7 @@ fn digests_or_damage(
     lanes.into_iter().map(digest).collect()
 }
 
-/// Publishes `EVENTS` events in `us`, numbered from `after`.
+/// Publishes `EVENTS_PER_PUBLISH` events in `us`, numbered from `first_number`.
 fn publish(cluster: &TestCluster, after: u64) {
     let lines: Vec<String> = (after..after + EVENTS).map(line).collect();
     // No compression, so that the bytes can be found. Small batches, so that the damage is confined to one of many
@@ -205,7 +205,8 @@ fn follower_damaged_while_down_is_repaired_locally() {
     let (victim, other) = pick_follower(&cluster);
     let intact = digests(&runtime, &cluster, &other);
 
-    // After a graceful shutdown everything is applied, so only the frame is damaged.
+    // Stop gracefully, so that every frame is applied and the flip damages one frame without making the log's end
+    // uncertain.
     cluster.terminate(&victim);
     flip_bit(&event_location(&cluster, &victim, DAMAGED_EVENT));
     cluster.start_node(&victim);
@@ -251,7 +252,8 @@ fn former_replica_supplies_frames_for_repair() {
 fn replica_with_lost_tail_is_in_doubt_until_caught_up() {
     let (mut cluster, runtime) = two_regions();
     let mut published = 0;
-    // If the index was flushed before the kill, the flip does not put the log in doubt. Retry in that case.
+    // Try several times, because the flip makes the log's end uncertain only if the index was not flushed before the
+    // kill.
     for _ in 0..5 {
         let (victim, other) = pick_follower(&cluster);
         publish(&cluster, published);
@@ -270,7 +272,7 @@ fn replica_with_lost_tail_is_in_doubt_until_caught_up() {
         });
         let log = std::fs::read_to_string(cluster.node_dir(&victim).join("log")).expect("a log");
         if log.contains("is no longer in doubt") {
-            // The doubt does not return at the next start.
+            // The log must not be marked as in doubt again after another restart.
             cluster.kill9(&victim);
             cluster.start_node(&victim);
             wait_repaired(&cluster, &victim);

@@ -12,7 +12,7 @@ const STREAM: &str = "orders";
 /// A stream that requires two regions, whatever the publisher requests.
 const TWO_REGION_STREAM: &str = "payments";
 const SHORT_WAIT: Duration = Duration::from_millis(500);
-/// The longest wait that a publisher may request.
+/// The longest that a publisher may ask to wait for other regions.
 const MAX_WAIT: Duration = Duration::from_secs(30);
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -36,7 +36,7 @@ impl UsClient {
         self.runtime.block_on(opening).expect("the stream exists").in_regions(regions, timeout)
     }
 
-    /// Publishes an event. Returns its acknowledgement and the number of regions still missing.
+    /// Publishes an event. Returns its acknowledgement and the number of required regions that have not confirmed it.
     fn publish(&self, publisher: &Publisher) -> (Ack, u32) {
         self.runtime.block_on(async {
             let mut delivery =

@@ -84,7 +84,8 @@ fn copy_dir(from: &Path, to: &Path) {
 
 #[test]
 fn rolled_back_origin_faults_link_and_mirrors_stop_appending() {
-    // An election during the snapshot would append an `EpochStart` frame to every shard, and restoring the snapshot would fault them all.
+    // Prevent elections, because one during the snapshot would append an `EpochStart` frame to every shard, and
+    // restoring the snapshot would then fault them all.
     let mut cluster =
         TestCluster::start(ClusterSetup { settings: Some(tolerate_long_pauses), ..ClusterSetup::default() });
     let (affected, unaffected) = two_streams(&cluster);
@@ -114,13 +115,14 @@ fn rolled_back_origin_faults_link_and_mirrors_stop_appending() {
 
     // The diverged log grows past the end of the original.
     cluster.publish("us", &affected, &lines("B", 1000), &["--batch-bytes", "512"]);
-    // A mirror that reconnects learns that the logs differ. One that does not still reports its first fault.
+    // The restarted mirror in eu finds that the chain hashes differ. The mirror in ap stays connected and still
+    // reports its first fault.
     cluster.kill9("eu");
     cluster.start_node("eu");
     wait_faulted(&cluster, "eu", "CHAIN_DIFFERS");
     wait_faulted(&cluster, "ap", "ORIGIN_SHORTER");
 
-    // Other shards keep replicating, from that region and between the others.
+    // Unaffected shards keep replicating, both from us and between the other regions.
     for (origin, count) in [("us", 100), ("eu", 150), ("ap", 200)] {
         cluster.publish(origin, &unaffected, &lines(origin, count), &[]);
     }

@@ -26,7 +26,7 @@ const RATE: &str = "12000";
 const CONVERGE_TIMEOUT: Duration = Duration::from_secs(120);
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Returns the number of its own events that a region has stored, or `None` if it is unreachable.
+/// Returns the number of stored events that originated in `region`, or `None` if the region is unreachable.
 fn stored_count(runtime: &tokio::runtime::Runtime, client: &Client, region: &str) -> Option<u64> {
     let lanes = runtime.block_on(async { client.admin().list_lanes(STREAM).await }).ok()?;
     Some(lanes.iter().filter(|lane| lane.origin == region).map(|lane| lane.end.0).sum())

@@ -65,7 +65,7 @@ fn connect(runtime: &Runtime, cluster: &TestCluster) -> EventServiceClient<Chann
     EventServiceClient::new(endpoint.connect_lazy()).max_encoding_message_size(16 * MIB)
 }
 
-/// A cluster whose region us has one node on a small disk. `disk` is dropped first, while the node still uses it.
+/// A cluster whose region `us` has one node on a small disk. `disk` is dropped first, while the node still uses it.
 struct Fixture {
     disk: SmallDisk,
     client: EventServiceClient<Channel>,
@@ -93,7 +93,7 @@ impl Fixture {
                 return None;
             }
         };
-        // Give all nodes new data directories, with that of us on the small disk.
+        // Give all nodes new data directories, and put the directory of the `us` node on the small disk.
         for region in regions {
             cluster.terminate(region);
             cluster.edit_config(region, |table| {
@@ -160,7 +160,7 @@ impl Fixture {
 
     /// Publishes until a publish is rejected, and asserts that the reason is a full disk.
     fn publish_until_rejected(&mut self) {
-        // A publish that is in flight when the disk fills up times out.
+        // Ignore timeouts, because a publish that is in flight when the disk fills up times out.
         let rejection = (0..200).find_map(|_| {
             self.publish(STREAM).err().filter(|error| error.reason != Reason::DeadlineExceeded)
         });
@@ -197,7 +197,7 @@ impl Fixture {
             loop {
                 match consumer.next().await.expect("it reads") {
                     Item::Event(event) => {
-                        // An unknown event was stored after its publish had timed out.
+                        // An event may be stored without an acknowledgement, if its publish timed out.
                         if let Some(number) = missing.remove(&event.offset.0) {
                             assert_eq!(event.key.as_deref(), Some(number.to_string().as_bytes()));
                         }

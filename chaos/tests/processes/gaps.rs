@@ -30,11 +30,11 @@ fn fast_retention(table: &mut toml::Table) {
     let storage = storage.as_table_mut().expect("a section");
     storage.insert("retention_check_every".to_owned(), "200ms".into());
     storage.insert("dropped_leaves_within".to_owned(), "0s".into());
-    // Otherwise events that eu has not read would be retained.
+    // Hold no extra data for other regions, or events that eu has not read would be retained.
     storage.insert("held_for_regions".to_owned(), "0B".into());
 }
 
-/// Returns the marker to search for on disk.
+/// Returns the text that starts each event published while eu is down, to search for on disk.
 fn marker(stream: &str) -> String {
     format!(r#"{{"meanwhile":"{stream}""#)
 }
@@ -160,7 +160,7 @@ fn returning_region_fetches_retained_events_and_lists_gaps() {
             if has_marker(cluster.node_dir(region), stream) { Err("it is there".to_owned()) } else { Ok(()) }
         });
     }
-    // Restart them, because recent events are also cached in memory.
+    // Restart us and ap, because they also cache recent events in memory.
     for region in ["us", "ap"] {
         cluster.kill9(region);
         cluster.start_node(region);

@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 const STREAM: &str = "orders";
 const GROUP: &str = "billing";
 const PARTITIONS: u32 = 4;
-/// Number of events published to each partition per step.
+/// Number of events published to each partition in each phase of the test.
 const EVENTS_PER_STEP: u32 = 50;
 const QUIET_PERIOD: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -50,8 +50,8 @@ fn shard_count(cluster: &TestCluster, region: &str) -> u16 {
     cluster.shards(region).iter().filter(|row| row.origin == region).count() as u16
 }
 
-/// Returns a group name that maps to the same shard as partition 0. A region that has a later event of that partition
-/// therefore has all earlier commits.
+/// Returns a group name that maps to the same shard as partition 0, so that a region which has an event of that
+/// partition also has all of the group's earlier offset commits.
 fn group_on_shard_of_partition_0(cluster: &TestCluster) -> String {
     let shards = shard_count(cluster, "us");
     let row: serde_json::Value =
@@ -91,7 +91,7 @@ fn global_group_fails_over_and_old_region_becomes_standby() {
     eu.wait_listed();
     let _standby = eu.join(global(), &handled);
 
-    // Events whose commit has reached eu must not be redelivered.
+    // Events whose offset commit has reached eu must not be redelivered.
     let regions = cluster.regions();
     let loads: Vec<LoadGenerator> =
         regions.iter().map(|region| start_load(&runtime, &cluster, region, "first", BATCH_EVENTS)).collect();
@@ -214,7 +214,7 @@ fn every_node_lists_group_changes_immediately() {
                 Client::connect(vec![endpoint], ClientOptions::default()).expect("an endpoint").admin();
             let group_count =
                 async || admin.list_groups(Some(STREAM)).await.expect("the groups can be listed").len();
-            // The names spread the groups over the shards, and so over their leaders.
+            // Use ten group names, so that the groups spread over several shards and their leaders.
             for name in (0..10).map(|number| format!("billing-{number}")) {
                 admin
                     .create_group(STREAM, &name, StartFrom::Start, None)

@@ -132,7 +132,7 @@ fn rejects_wiped_node_with_known_id() {
         &["no node data", "rejoin as a new node", "new id"],
     );
 
-    // Format the node anyway. Its peers know it by its old disk and reject it.
+    // Format the node anyway. Its peers reject it, because they remember its old disk UUID.
     let mut format = std::process::Command::new(meridian());
     format.arg("format").arg("--config").arg(cluster.config_path("us"));
     let _ = RunningCommand::start(format).finish(TIMEOUT).ok();

@@ -17,7 +17,8 @@ use rand::rngs::StdRng;
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 
-/// Each kill takes almost a second, including the restart and verification.
+/// Number of kills unless `MERIDIAN_KILLS` is set. Each kill takes almost a second, including the restart and
+/// verification.
 const DEFAULT_KILLS: u32 = 30;
 /// Number of kills after which the publishers stop, all events are checked and a new stream is created.
 const KILLS_PER_ROUND: u32 = 15;
@@ -34,7 +35,7 @@ fn small_files(table: &mut toml::Table) {
     table.insert("storage".to_owned(), storage.into());
 }
 
-/// The position at which an event was acknowledged.
+/// The partition and offset in an event's acknowledgement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct AckPosition {
     partition: u32,
@@ -173,8 +174,8 @@ fn kill_random_regions(cluster: &mut TestCluster, rng: &mut StdRng) -> u32 {
     killed
 }
 
-/// Stops the publishers, waits for convergence and checks each region against the acknowledged events. Returns their
-/// count.
+/// Stops the publishers, waits for convergence and checks each region against the acknowledged events. Returns the
+/// number of those events.
 fn verify_round(
     cluster: &TestCluster,
     runtime: &Runtime,

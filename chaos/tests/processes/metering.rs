@@ -34,7 +34,7 @@ unit = "KiB"
 price = 0.25
 "#;
 
-/// The month whose end is crossed, and that end in seconds since 1970.
+/// The month that the tests bill, and its end in Unix seconds.
 const MONTH: (&str, i64) = ("2026-06", 1_782_864_000);
 /// 2026-06-15T12:00:00Z: no day or month ends during a test that starts then.
 const MID_MONTH: i64 = 1_781_524_800;
@@ -43,13 +43,13 @@ const TEN_YEARS: i64 = 3652 * 24 * 3600;
 /// A fake wall clock for all nodes of a cluster.
 struct ClusterClock {
     clock: FakeClock,
-    /// Seconds from the machine's clock to this one.
+    /// Seconds by which this fake clock is ahead of the machine's clock.
     offset: i64,
     _dir: TempDir,
 }
 
 impl ClusterClock {
-    /// A running clock that starts at `time`, in seconds since 1970.
+    /// Creates a running clock that starts at `unix_secs`.
     fn starting_at(time: i64) -> Self {
         let dir = TempDir::new().expect("a temporary directory");
         let clock = FakeClock::new(&dir.path().join("clock")).expect("infra/setup.sh installs libfaketime");
@@ -65,7 +65,7 @@ impl ClusterClock {
         String::from_utf8_lossy(&date.expect("date runs").stdout).trim().parse().expect("a number")
     }
 
-    /// The offset from the machine's clock at which a clock shows `time` now.
+    /// Returns the offset from the machine's clock that would make a fake clock show `unix_secs` now.
     fn offset_to(&self, time: i64) -> i64 {
         self.offset + time - (self.now_ms() / 1000).cast_signed()
     }
@@ -122,7 +122,7 @@ impl MeteredCluster {
         LoadGenerator::start(&self.runtime, &self.cluster, region, STREAM, RATE, numbered_events())
     }
 
-    /// Returns the node that seals a region's windows. Only that node exports the unsealed-time metric.
+    /// Returns the node that finalises a region's usage windows, recognised by the metric that only it exports.
     fn usage_writer_node(&self, region: &str) -> String {
         let seals = |node: &String| {
             let metrics =
@@ -134,13 +134,13 @@ impl MeteredCluster {
         })
     }
 
-    /// Returns the time up to which all regions have sealed their windows, according to `region`.
+    /// Returns the time up to which every region's usage is final, according to `region`.
     fn sealed_through(&self, region: &str) -> Result<u64, String> {
         let metering = self.with_admin(region, async |admin| admin.metering().await).map_err(error_text)?;
         metering.regions.iter().map(|region| region.through_ms).min().ok_or("no regions".to_owned())
     }
 
-    /// Waits until all regions have sealed the windows before `time_ms`.
+    /// Waits until every region's usage before `time_ms` is final.
     fn wait_sealed(&self, region: &str, time_ms: u64) {
         wait_until("windows are sealed", TIMEOUT, || match self.sealed_through(region)? {
             through if through >= time_ms => Ok(()),
@@ -268,8 +268,8 @@ fn kill_under_load(metered: &mut MeteredCluster) {
     }
 }
 
-/// Loses two of the three disks of us and restores the region. Before the restore, the surviving node serves a read
-/// whose usage it cannot report.
+/// Loses two of the three disks in region `us` and restores the region. Before the restore, the surviving node serves a
+/// read whose usage it cannot report.
 fn restore_after_a_read(metered: &mut MeteredCluster, stream: &str) {
     let lost = ["us-1", "us-2"];
     lost.iter().for_each(|node| metered.cluster.kill9(node));
@@ -299,7 +299,7 @@ fn billing_matches_logs_after_kills_and_restore() {
     metered.cluster.create_stream("read-once", 1);
     metered.cluster.publish("us", "read-once", &lines(1), &[]);
     kill_under_load(&mut metered);
-    // Wait for mirroring first. Events held only on the lost disks would be billed but missing from the log.
+    // Wait for mirroring first, because events held only on the lost disks would be billed but missing from the log.
     let (before, read_once) = (metered.log_bytes(STREAM), metered.log_bytes("read-once"));
     restore_after_a_read(&mut metered, "read-once");
     for region in ["us", "eu"] {
@@ -371,7 +371,7 @@ fn unfetched_events_are_not_billed_as_transfer() {
         let status = search.arg(metered.cluster.node_dir("us").join("volume")).status().expect("a grep");
         if status.code() == Some(1) { Ok(()) } else { Err("they are there".to_owned()) }
     });
-    // Restart us, because recent events are also cached in memory.
+    // Restart the `us` node, because it also caches recent events in memory.
     metered.cluster.terminate("us");
     metered.cluster.launch("us");
     metered.cluster.start_node("eu");
@@ -420,7 +420,7 @@ fn month_seals_on_time_despite_clock_years_ahead() {
     load.wait_for_ack(&metered.runtime);
     let ahead = &clocks[&metered.usage_writer_node("us")];
     ahead.set_offset(offset + TEN_YEARS).expect("a file");
-    // The process sees the jump within a second. Windows are still sealed by the other nodes' clocks.
+    // The process sees the jump within a second, but usage windows still close by the other nodes' clocks.
     metered.wait_sealed("us", reference.now_ms() + 4000);
     load.finish(&metered.runtime);
     let june = metered.log_bytes(STREAM);

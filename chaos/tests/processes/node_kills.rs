@@ -23,7 +23,7 @@ use crate::support::tolerate_long_pauses;
 const STREAM: &str = "node-kills";
 const KILL_INTERVAL: Duration = Duration::from_secs(4);
 const DOWNTIME: Duration = Duration::from_secs(2);
-/// Longer than any of the region's own timeouts.
+/// How long the leader stays paused: longer than any of the region's failure timeouts.
 const PAUSE_DURATION: Duration = Duration::from_secs(6);
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// Event count and events per second for each airport when publishing a subset.
@@ -132,8 +132,8 @@ fn assert_replicas_agree(runtime: &Runtime, cluster: &TestCluster, report: &Veri
     assert_eq!(digests.len(), report.lanes.len());
 }
 
-/// Kills a random node every four seconds until publishing finishes, and restarts it two seconds later. A region loses
-/// no second node until the first is ready. Returns the number of kills once all nodes are ready.
+/// Kills a random node every four seconds until publishing finishes, and restarts it two seconds later. At most one
+/// node per region is down at a time. Returns the number of kills once all nodes are ready.
 fn kill_until_published(cluster: &mut TestCluster, loads: &[LoadGenerator], rng: &mut StdRng) -> u32 {
     let regions = cluster.regions();
     let mut pick_victim = |cluster: &TestCluster| {
@@ -200,7 +200,7 @@ fn publishing_resumes_after_leader_is_killed_or_paused() {
     let first = leader(&cluster, &before);
     cluster.kill9(&first);
     let resumed = load.wait_for_ack(&runtime);
-    // Another node leads while the first is dead.
+    // Another node must lead the shard while the killed leader is down.
     let after = shard(&cluster, "us", STREAM, 0);
     assert!(after.leader != before.leader && after.epoch > before.epoch, "{before:?}, then {after:?}");
     print_line(&format!(
@@ -297,7 +297,8 @@ fn rejects_invalid_operations_and_removes_node_under_load() {
     let node_ids: Vec<u32> = cluster.node_names().iter().map(|name| cluster.id_of(name)).collect();
     let rows = cluster.settled_shards("us");
     assert!(rows.iter().all(|row| row.members.len() == 3), "{rows:?}");
-    // Commands contact the first node first, so it must not be the target that gets paused.
+    // Choose a shard with a replica on the first node, so that the paused move target is never the node that commands
+    // contact first.
     let row = rows
         .into_iter()
         .find(|row| row.members.contains(&node_ids[0]))
@@ -310,14 +311,14 @@ fn rejects_invalid_operations_and_removes_node_under_load() {
     let (member, other) = (row.members[0].to_string(), row.members[1].to_string());
     let to = spare.to_string();
 
-    // Unknown shards, regions and nodes.
+    // Commands that name unknown shards, regions or nodes are rejected.
     assert_rejected(&cluster, &move_command("us/99", "1", "2"), &["us/0 to us/15, not us/99"]);
     assert_rejected(&cluster, &move_command("sa/0", "1", "2"), &["region \"sa\" does not exist"]);
     assert_rejected(&cluster, &move_command("us/0", "99", "2"), &["node 99 does not exist"]);
     assert_rejected(&cluster, &move_command(&name, &member, "99"), &["node 99 is not in this region"]);
     assert_rejected(&cluster, &["node", "drain", "99"], &["node 99 does not exist"]);
     assert_rejected(&cluster, &["node", "remove", "99"], &["node 99 does not exist"]);
-    // Invalid operations.
+    // Moving a replica onto a member, or removing an undrained node, is rejected.
     assert_rejected(&cluster, &move_command(&name, &member, &other), &["has a replica of shard", "already"]);
     assert_rejected(&cluster, &["node", "remove", &member], &["is still assigned to", "drain it and wait"]);
 
@@ -355,7 +356,7 @@ fn rejects_invalid_operations_and_removes_node_under_load() {
         if current.members == expected && !current.changing { Ok(()) } else { Err(format!("{current:?}")) }
     });
 
-    // A move to a dead node.
+    // A move to a dead node is rejected.
     let dead_node = row.members[0];
     let dead_name = cluster.name_of(dead_node);
     cluster.kill9(&dead_name);

@@ -54,7 +54,7 @@ fn drain_and_remove(cluster: &TestCluster, name: &str) {
     let id = node.to_string();
     let _ = cluster.cli(&["node", "drain", &id]).ok();
     wait_until(&format!("{name} is empty"), TIMEOUT, || {
-        // During a membership change, the previous members still count.
+        // Also wait for membership changes to finish, because a shard's previous members count until then.
         let uses = |row: &ShardRow| row.changing || row.involves(node);
         let used: Vec<ShardRow> = cluster.shards("us").into_iter().filter(uses).collect();
         if used.is_empty() { Ok(()) } else { Err(format!("{used:?}")) }
@@ -127,7 +127,7 @@ fn adds_and_replaces_nodes_under_load() {
         let row = listed_node(&cluster, dead);
         if row.is_none() { Ok(()) } else { Err(format!("{row:?} {:?}", cluster.shards("us"))) }
     });
-    // This returns once no Raft group includes the node. Until then, no other node may fail.
+    // `node remove` returns once no Raft group includes the node. Until then, no other node may fail.
     let _ = cluster.cli(&["node", "remove", &dead.to_string(), "--region", "us"]).ok();
     load.wait_for_ack(&runtime);
 
@@ -192,7 +192,7 @@ fn rejects_invalid_node_additions() {
     }
     let _ = cluster.cli(&["node", "add", "4", "--region", "us"]).failed_with(&["--disk"]);
 
-    // A directory formatted for another cluster.
+    // A node whose directory was formatted for another cluster is rejected.
     let original = std::fs::read_to_string(cluster.config_path(&fourth)).expect("node.toml is readable");
     cluster.edit_config(&fourth, |table| {
         table["cluster"]["uuid"] = "00000000-0000-4000-8000-00000000000c".into();

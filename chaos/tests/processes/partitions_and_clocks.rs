@@ -22,10 +22,10 @@ const NO_FAILOVER_WAIT: Duration = Duration::from_secs(15);
 /// Tolerance when comparing a node's clock with the expected time.
 const CLOCK_TOLERANCE_MS: u64 = 60_000;
 const HOUR_SECS: u64 = 3600;
-/// Longer than the test, but shorter than the clock jump.
+/// Lease and retry delay: longer than the test, but shorter than the clock jump.
 const LONG_DELAY: Duration = Duration::from_secs(600);
 
-/// Returns a plan for two regions with one node each.
+/// Returns the specification of a cluster with two regions of one node each.
 fn two_regions() -> ClusterSpec {
     ClusterSpec::quorum(1, DiskKind::Plain)
 }
@@ -97,7 +97,8 @@ fn partitioned_regions_both_consume_until_healed() {
     assert!(group_cursor(&now).has_reached(&before), "eu went back: {now:?}");
     handled_in_eu.wait_for_all(&us_events);
     known_to_us.extend(us_events);
-    // Until us learns which region is active, it may receive events that eu has already handled.
+    // Until region `us` learns which region is active, it may receive events that `eu` has already handled. Those must
+    // be marked as redeliveries.
     for (rows, known_before) in [(handled_in_eu.events(), known_to_us), (handled_in_us.events(), eu_events)] {
         let unmarked = rows.iter().find(|row| !row.may_be_repeated && known_before.contains(&row.value));
         assert!(unmarked.is_none(), "the other region has handled it before: {unmarked:?}");
@@ -194,7 +195,8 @@ fn clock_jump_expires_no_session_lease_or_delay() {
         member.leave(&runtime);
     }
 
-    // A restarted process can measure elapsed time only by the wall clock.
+    // After a restart the jump does expire the lease and the delay, because a new process can measure elapsed time
+    // only by the wall clock.
     cluster.kill(&[0]).expect("the node can be killed");
     cluster
         .node(0)
@@ -215,7 +217,7 @@ fn clock_jump_expires_no_session_lease_or_delay() {
     });
 }
 
-/// Sets the clock of the node in us `ahead` seconds ahead, and waits until the node uses it.
+/// Sets the clock of the `us` node `ahead_secs` seconds ahead, and waits until the node uses it.
 fn set_clock(cluster: &LiveCluster, us: &GroupClient<'_>, ahead: u64) {
     cluster
         .node(0)

@@ -116,8 +116,8 @@ fn migrates_to_peer_tls_under_load() {
         assert_eq!(rejected, 0, "{node}: {}", cluster.log_tail(&node));
     }
 
-    // Revoke both certificates of one node, including the one that its connections use. It is cut off and the others
-    // continue.
+    // Revoke both certificates of one node, including the old certificate that its connections still use. That node is
+    // cut off and the others continue.
     certificates.revoke(&cluster, &[first, third_node_certificate()]);
     let (revoked_at, revoked_id) = (Instant::now(), cluster.id_of("us-3"));
     wait_until("the revoked node is out", TIMEOUT, || {
@@ -133,7 +133,7 @@ fn migrates_to_peer_tls_under_load() {
     load.wait_for_ack(&runtime);
     let acked = load.finish(&runtime);
     assert_stored_exactly(&cluster, "us", STREAM, &acked);
-    // A node is declared dead one second after its last heartbeat.
+    // Allow extra time, because a node is declared dead only one second after its last heartbeat.
     assert!(cutoff_time < REVOCATION_TIMEOUT + Duration::from_secs(2), "{cutoff_time:?}");
     let (during_migration, after): (Vec<AckedEvent>, Vec<AckedEvent>) =
         acked.into_iter().partition(|acked| acked.acked_at < revoked_at);

@@ -54,7 +54,7 @@ fn metrics() -> Vec<Metric> {
     let page = read("docs/reference/metrics.md");
     let metric = |row: &str| {
         let cells: Vec<&str> = row.strip_prefix("| `")?.split(" | ").collect();
-        // Rows for old metric names have fewer cells.
+        // Skip the rows for old metric names, which have fewer cells.
         let [name, kind, labels, _] = cells[..] else { return None };
         Some(Metric {
             name: name.trim_end_matches('`').to_owned(),
@@ -81,7 +81,7 @@ fn every_alert_has_runbook_entry_and_valid_test() {
     for alert in alerts {
         assert!(tests.contains(&format!("alertname=\"{alert}\"")), "{alert} has no test");
     }
-    // The rule tests use only real series, so a rule with a wrong metric name fails its test.
+    // Check that the rule tests use only documented series, so that a rule with a wrong metric name fails its test.
     let metrics = metrics();
     for series in tests.split("series: '").skip(1).filter_map(|rest| rest.split('\'').next()) {
         let (name, labels) = series.trim_end_matches('}').split_once('{').expect("labels");
@@ -257,7 +257,7 @@ fn monitor_cluster(cluster: &TestCluster, program: &Path) -> Prometheus {
     let names = cluster.node_names();
     let targets: Vec<&str> =
         names.iter().map(|node| cluster.admin_url(node).trim_start_matches("http://")).collect();
-    // JSON is valid YAML.
+    // Write the configuration as JSON, which is also valid YAML.
     let config = json!({
         "global": {"scrape_interval": "1s", "scrape_timeout": "1s", "evaluation_interval": "1s"},
         "rule_files": ["alerts.yml"],

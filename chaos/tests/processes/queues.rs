@@ -126,7 +126,7 @@ fn worker_fails_over_only_for_global_queue() {
         queue.wait_committed();
     }
     cluster.wait_converged(STREAM, TIMEOUT);
-    // The queues' rows are replicated like events, but `wait_converged` does not wait for them.
+    // Wait separately for the queue's state to reach eu, because `wait_converged` covers only events.
     eu.wait_mirrored("us", before.len());
 
     cluster.kill9("us");

@@ -72,7 +72,8 @@ fn data_path_works_without_catalog_quorum() {
     assert_data_path_works(&cluster, "started", 7000);
 }
 
-/// Publishes and reads 1,000 more events in the two remaining regions. They are verified once the third is back.
+/// Publishes and reads 1,000 more events in the two regions that are up. The caller verifies the events once
+/// `down_region` is back.
 fn assert_data_path_works_without(cluster: &TestCluster, down_region: &str) {
     for region in cluster.regions().iter().filter(|region| *region != down_region) {
         cluster.publish(region, STREAM, &lines("without", region), &[]);

@@ -10,7 +10,7 @@ use meridian_chaos::{ClusterSetup, TestCluster, wait_until};
 
 const STREAM: &str = "short";
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Disables compression, so that the marker can be found on disk.
+/// Disables compression, so that `SECRET` can be found on disk.
 const NO_COMPRESSION: &[&str] = &["--codec", "none"];
 const SECRET: &str = "a customer's address that must go";
 
@@ -19,7 +19,7 @@ fn fast_retention(table: &mut toml::Table) {
     let storage = storage.as_table_mut().expect("a section");
     storage.insert("retention_check_every".to_owned(), "200ms".into());
     storage.insert("dropped_leaves_within".to_owned(), "0s".into());
-    // Otherwise events that an unreachable region has not read would be retained.
+    // Hold no extra data for other regions, or events that an unreachable region has not read would be retained.
     storage.insert("held_for_regions".to_owned(), "0B".into());
 }
 

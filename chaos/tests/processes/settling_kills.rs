@@ -10,7 +10,7 @@ use meridian_chaos::{
 };
 use rand::RngExt as _;
 
-/// After each restart, a node immediately settles any eligible files.
+/// Number of kills. After each restart, a node immediately compacts any eligible volume files.
 const KILLS: u32 = 12;
 const REGIONS: [&str; 2] = ["us", "eu"];
 /// One stream is retained for ever and the other only briefly. They share volume files.
@@ -29,7 +29,7 @@ fn fast_retention(table: &mut toml::Table) {
     table.insert("storage".to_owned(), storage.into());
 }
 
-/// Returns the number of files that a node's current process has settled.
+/// Returns the number of volume files that a node's current process has compacted.
 fn settled_files(cluster: &TestCluster, node: &str) -> u64 {
     let (_, text) = get(cluster.admin_url(node), "/metrics").expect("the node is running");
     let line = text.lines().find(|line| line.starts_with("meridian_settled_files_total"));

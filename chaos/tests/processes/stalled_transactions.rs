@@ -29,7 +29,8 @@ fn kafka_address(cluster: &TestCluster, region: &str) -> String {
     config["listen"]["kafka"].as_str().expect("an address").to_owned()
 }
 
-/// Starts two regions that both hold an open transaction from us at offset 0, followed by non-transactional events.
+/// Starts two regions that both hold an open transaction from region `us` at offset 0, followed by non-transactional
+/// events.
 fn start(nodes: u32) -> (TestCluster, Transaction) {
     start_regions(&["us", "eu"], nodes)
 }

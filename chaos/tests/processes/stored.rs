@@ -66,7 +66,7 @@ fn settled_files(cluster: &TestCluster, region: &str) -> u64 {
     count.map_or(0, |count| count.parse().expect("an integer"))
 }
 
-/// Drops most of a stream by retention, and waits until every region has dropped events and settled a file.
+/// Drops most of a stream by retention, and waits until every region has dropped events and compacted a volume file.
 fn force_file_settling(cluster: &TestCluster, stream: &str) {
     let regions = cluster.regions();
     let settled_before: Vec<u64> = regions.iter().map(|region| settled_files(cluster, region)).collect();
@@ -194,7 +194,7 @@ fn check_recorded_commands(cluster: &TestCluster) {
     for line in lines.lines() {
         let recorded: RecordedCommand = serde_json::from_str(line).expect("a recorded command");
         let arguments: Vec<&str> = recorded.arguments.iter().map(String::as_str).collect();
-        // A node is ready before it has caught up with the other regions.
+        // Retry, because a node reports ready before it has caught up with the other regions.
         wait_until(&format!("`{}` answers as the release did", arguments.join(" ")), TIMEOUT, || {
             // `TestCluster::command` is unsuitable, because commands that read a backup take no `--cluster`.
             let mut command = Command::new(meridian());
@@ -248,7 +248,8 @@ fn start_all(cluster: &mut TestCluster) {
     }
 }
 
-/// Compares the events that every archive holds, changes the cluster, and restarts it. Returns the address of a Kafka listener in us.
+/// Checks the events that every release archive holds, changes the cluster, and restarts it. Returns the address of a
+/// Kafka listener in region `us`.
 fn check_events_and_continue(cluster: &mut TestCluster) -> String {
     let read_recorded = |name: String| {
         std::fs::read_to_string(cluster.path("read").join(name)).expect("the archive has the file")
@@ -295,7 +296,8 @@ fn data_of_release_0_1_0_opens_and_keeps_working() {
     let mut cluster = open("0.1.0");
     let listener = check_events_and_continue(&mut cluster);
 
-    // The first transaction raises the feature level again, and the format of each index that its marker reaches.
+    // The first Kafka transaction raises the feature level again. Its commit marker also raises the format of every
+    // index that it reaches.
     wait_for_index_format(&cluster, 3);
     assert!(feature_level(&cluster) < 10);
     let before = consume(&cluster, "eu", "orders", "start");
@@ -321,14 +323,15 @@ fn data_of_release_0_2_0_opens_and_keeps_working() {
             config.remove("auth");
         });
     }
-    // A node replaces or removes this file only if it could read it.
+    // The `usage-reports` file must have changed, because a node replaces or removes it only after reading it
+    // successfully.
     assert!(std::fs::read(usage_reports).ok() != Some(packed_reports), "the usage reports were not read");
     start_all(&mut cluster);
     assert_eq!(feature_level(&cluster), 12);
     wait_for_index_format(&cluster, 4);
 
     let listener = check_events_and_continue(&mut cluster);
-    // The release used the same transactional id.
+    // This transaction reuses the transactional ID that the release used when the archive was made.
     let before = consume(&cluster, "us", "payments", "start");
     kafka::commit_empty_transaction(&listener, "payments");
     assert_eq!(consume(&cluster, "us", "payments", "start"), before);
@@ -351,12 +354,12 @@ fn features_of_level_13_wait_for_a_node_of_release_0_2_0() {
     let _ = run("group update orders shared --scope global --region us").ok();
     let _ = run(&format!("node add 99 --region us --disk {disk} {addresses}")).ok();
     wait_until("us knows the node", TIMEOUT, || {
-        // Nothing is stalled, but the older node could hide a stall.
+        // The skip must fail although nothing is stalled, because the older node could hide a stalled transaction.
         let result = run("transaction skip orders --region us");
         if result.code != Some(0) && result.stderr.contains("node 99") { Ok(()) } else { Err(result.stderr) }
     });
 
-    // Only a real change of scope needs level 13.
+    // Only an update that changes a group's scope needs feature level 13.
     let _ = run("group update orders shared --scope global --region us").ok();
     let _ = run("group update orders local --scope global --region us").failed_with(&["node 99"]);
 
@@ -368,7 +371,8 @@ fn features_of_level_13_wait_for_a_node_of_release_0_2_0() {
     }
     let _ = run("group describe orders local --region us").ok();
 
-    // Job 2 is a dead letter. The older node could not hand it out from the letter's content.
+    // Trim job 2, which is a dead letter. It cannot be redriven, because the older node could not deliver it from the
+    // dead letter's content.
     let _ = run("stream trim jobs --before now --yes --region us").ok();
     let redriven = wait_until("the redrive meets the letter", TIMEOUT, || {
         let response: Value = run("queue redrive jobs workers --region us --json").ok().json();

@@ -95,7 +95,7 @@ fn reachable<'a>(edges: &Edges<'a>, start: &str) -> BTreeSet<&'a str> {
     visited
 }
 
-/// Reports new cycles, and entries of `known` that are no longer in a cycle.
+/// Reports new import cycles, and entries of `known_cyclic_modules` that are no longer in a cycle.
 pub fn check_cycles(cycles: &[Cycle], known: &[&str]) -> Vec<Violation> {
     let mut violations = Vec::new();
     for cycle in cycles {

@@ -6,7 +6,7 @@ use crate::Violation;
 use crate::manifest::{HACK, Manifest};
 
 const HACK_MANIFEST: &str = "infra/workspace-hack/Cargo.toml";
-/// Members that need not depend on the hack. `base2histogram` is itself one of its dependencies.
+/// Crates that need not depend on `workspace-hack`. `base2histogram` cannot, because `workspace-hack` depends on it.
 const WITHOUT_HACK: [&str; 3] = [HACK, "meridian-benches", "base2histogram"];
 
 /// The feature sets of each third-party package, by name and version. A package can have two: Cargo resolves the dependencies of
@@ -22,7 +22,7 @@ impl FeatureTree {
             let mut words = line.split_whitespace();
             let (Some(name), Some(version)) = (words.next(), words.next()) else { continue };
             if manifest.packages.iter().all(|member| member.name != name) {
-                // The other words are notes such as `(proc-macro)` and `(*)`.
+                // Skip `cargo tree` annotations such as `(proc-macro)` and `(*)`.
                 let features = words.find(|word| !word.starts_with('(')).unwrap_or_default();
                 packages.entry(format!("{name} {version}")).or_default().insert(features.to_owned());
             }
@@ -31,7 +31,8 @@ impl FeatureTree {
     }
 }
 
-/// Compares the tree of the hack with the tree of the whole workspace. Only packages that the benchmarks alone use may be absent.
+/// Reports packages that `workspace-hack` lacks or builds with other features than the whole workspace does. Packages
+/// used only by benchmarks may be absent.
 pub fn check_features(
     hack: &FeatureTree,
     workspace: &FeatureTree,
@@ -58,7 +59,7 @@ pub fn check_features(
     violations
 }
 
-/// Reports the members that do not depend on the hack.
+/// Reports workspace crates that do not depend on `workspace-hack`.
 pub fn check_hack_dependents(manifest: &Manifest) -> Vec<Violation> {
     manifest
         .packages

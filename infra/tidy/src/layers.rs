@@ -497,7 +497,7 @@ const ALL_CRATES: &[&str] = &[
 /// Crates that are never shipped and are built as programs, so they may have the workspace hack as a normal dependency.
 const UNSHIPPED: [&str; 2] = ["meridian-chaos-live", "meridian-sim"];
 
-/// Checks each workspace crate against its rule. Dev-dependencies are unrestricted, except that they must not include a
+/// Checks each workspace crate against its entry in `LAYER_RULES`. A dev-dependency may be any crate that is not in a
 /// higher layer.
 pub fn check_layers(manifest: &Manifest) -> Vec<Violation> {
     let mut violations = Vec::new();

@@ -26,12 +26,12 @@ pub(crate) struct Dependency {
     pub name: String,
     /// The key in `Cargo.toml`, if it differs from the package name.
     pub rename: Option<String>,
-    /// `None`, `dev` or `build`.
+    /// `dev` or `build`, or `None` for a normal dependency.
     pub kind: Option<String>,
 }
 
 impl Dependency {
-    /// The key in `Cargo.toml`.
+    /// Returns the name under which `Cargo.toml` lists this dependency.
     pub fn key(&self) -> &str {
         self.rename.as_deref().unwrap_or(&self.name)
     }

@@ -18,7 +18,7 @@ pub(crate) struct Module {
     children: Vec<ModulePath>,
 }
 
-/// A path that a file refers to.
+/// A Rust path, such as `crate::a::B`, that appears in a source file.
 #[derive(Debug)]
 struct Use {
     /// Module in which the path appears, which may be an inline module.

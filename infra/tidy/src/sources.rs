@@ -1,8 +1,9 @@
-//! Checks single source files: header, length, log fields, test seeds and the purity of cores.
+//! Checks single source files: header, length, log fields, test seeds, and that pure cores (I/O-free logic) use no
+//! clock or I/O.
 
 use crate::Violation;
 
-/// A longer file needs a justification in a line `// Long because …`.
+/// A file with more lines than this needs a justification in a line `// Long because …`.
 const MAX_LINES: usize = 800;
 /// APIs forbidden in a pure core, which receives time, randomness and I/O as inputs.
 const FORBIDDEN_IN_CORES: [&str; 9] = [
@@ -18,7 +19,8 @@ const FORBIDDEN_IN_CORES: [&str; 9] = [
 ];
 /// Log macros whose output operators read.
 const OPERATOR_LOG_MACROS: [&str; 3] = ["tracing::info!(", "tracing::warn!(", "tracing::error!("];
-/// Paths of the pure cores. Each covers the `.rs` file and the directory of that name.
+/// Paths of the pure cores: modules that must not use clocks, randomness or I/O. Each path covers the `.rs` file and
+/// the directory of that name.
 pub const PURE_CORES: &[&str] = &[
     "services/log/shard/src/replica",
     "services/log/shard/src/invariants",
@@ -91,7 +93,7 @@ pub fn check_source(path: &str, text: &str) -> Vec<Violation> {
         );
     }
     if is_core(path) {
-        // A core's tests are exempt.
+        // Test code may use clocks and I/O, even in a pure core.
         let pure = text.split("#[cfg(test)]").next().unwrap_or(text);
         for (number, line) in pure.lines().enumerate() {
             let code = line.split("//").next().unwrap_or(line);
@@ -117,7 +119,7 @@ fn debug_fields(text: &str) -> Vec<usize> {
     let mut lines: Vec<usize> = OPERATOR_LOG_MACROS
         .iter()
         .flat_map(|call| text.match_indices(call).map(|(offset, call)| offset + call.len()))
-        // Fields come before the message.
+        // A log call's fields precede its message, so scan only up to the first quote.
         .filter(|offset| is_debug(text[*offset..].split('"').next().unwrap_or_default()))
         .map(|offset| text[..offset].lines().count())
         .collect();
@@ -152,7 +154,7 @@ mod tests {
 
     #[test]
     fn rejects_debug_fields_in_operator_logs() {
-        // The `tracing::` prefix is added separately, because this file is checked too.
+        // The `tracing::` prefix is added separately, so that the check does not flag this file's own test strings.
         let check = |line: &str| {
             let text = format!("//! A.\ntracing::{line}\n");
             check_source("services/x/src/a.rs", &text).len()

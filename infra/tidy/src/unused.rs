@@ -69,8 +69,8 @@ pub fn check_workspace_dependencies(manifest: &Manifest, keys: &[&str]) -> Vec<V
         .collect()
 }
 
-/// The first segments of all paths in the files whose names start with one of `prefixes`, and in the files that those include with
-/// `#[path]`.
+/// Returns the first segment of every Rust path (`tokio` in `tokio::spawn`) in the files under `prefixes`, following
+/// `#[path]` attributes.
 fn path_roots(
     sources: &BTreeMap<String, String>,
     mut prefixes: Vec<String>,
@@ -84,7 +84,7 @@ fn path_roots(
             scan(tokens, &mut roots, &mut included);
             for path in included {
                 let path = relative_to(file, &path);
-                // A `mod.rs` brings its whole directory.
+                // If `#[path]` names a `mod.rs`, scan its whole directory.
                 prefixes.push(path.strip_suffix("/mod.rs").map(|dir| format!("{dir}/")).unwrap_or(path));
             }
         }
@@ -92,7 +92,7 @@ fn path_roots(
     Ok(roots)
 }
 
-/// Collects the first segments of paths in `roots`, and the values of `#[path]` attributes in `included`.
+/// Collects the first segments of paths in `roots`, and the values of `#[path]` attributes in `included_paths`.
 fn scan(tokens: TokenStream, roots: &mut BTreeSet<String>, included: &mut Vec<String>) {
     let tokens: Vec<TokenTree> = tokens.into_iter().collect();
     if let [TokenTree::Ident(key), TokenTree::Punct(equals), TokenTree::Literal(value)] = &tokens[..]
@@ -138,7 +138,7 @@ fn relative_to(file: &str, path: &str) -> String {
 mod tests {
     use super::*;
 
-    /// The findings for a crate that depends on `tokio-util`.
+    /// Returns the unused-dependency report for a crate that depends on `tokio-util`.
     fn findings(kind: Option<&str>, files: &[(&str, &str)]) -> String {
         let sources: BTreeMap<_, _> =
             files.iter().map(|(file, text)| (file.to_string(), text.to_string())).collect();

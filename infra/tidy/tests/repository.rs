@@ -21,7 +21,7 @@ fn assert_no_violations(violations: &[Violation]) {
     assert!(violations.is_empty(), "\n{}\n", lines.join("\n"));
 }
 
-/// Runs Cargo with arguments that contain no spaces, followed by `more`, and returns its output.
+/// Runs Cargo with the space-separated `arguments`, followed by `extra_arguments`, and returns its output.
 fn cargo(arguments: &str, more: &[&str]) -> String {
     let cargo = std::env::var("CARGO").unwrap_or_else(|_| "cargo".to_owned());
     let output =

@@ -260,7 +260,7 @@ async fn read(
         match item {
             Item::Event(event) => {
                 last_event_at = Instant::now();
-                // Set the flag first, so that it stays set if the write fails.
+                // Set `write_failed` before writing, so that it stays set if `?` returns early.
                 printer.write_failed = true;
                 printer.write_event(&event, false).await?;
                 printer.write_failed = false;
@@ -276,7 +276,8 @@ async fn read(
                 }
             }
             Item::Mark(mark) if mark.caught_up && args.until_caught_up => return Ok(Exit::Ok),
-            // A lane whose reading started at or past its end offset yields no events, so only marks can complete it.
+            // A lane that starts at or past its end offset yields no events, so use the cursor in each progress mark
+            // to finish it.
             Item::Mark(mark) => {
                 if let Some(end_offsets) = &mut end_offsets {
                     mark.cursor.lanes().for_each(|(lane, next)| end_offsets.advance(lane, next));
@@ -295,7 +296,7 @@ impl EndOffsets {
         Self(cursor.lanes().filter(|(_, next)| *next > Offset::ZERO).collect())
     }
 
-    /// Records that `lane` was read up to `next`.
+    /// Records that `lane` was read up to `next_offset`, and removes the lane if that reaches its end.
     fn advance(&mut self, lane: Lane, next: Offset) {
         if self.0.get(&lane).is_some_and(|end| next >= *end) {
             self.0.remove(&lane);
@@ -313,8 +314,8 @@ struct Printer {
     /// Region names, fetched only when they need to be printed.
     regions: RegionNames,
     out: BufWriter<StdoutLock<'static>>,
-    /// Position of the last flushed output. Resuming here does not skip events that were read but not written, for
-    /// example on a full disk.
+    /// The cursor after the last event flushed to stdout. Resuming from it does not skip events that were read but not
+    /// written, for example on a full disk.
     written_cursor: Option<Cursor>,
     write_failed: bool,
 }

@@ -134,7 +134,7 @@ fn add(Add { name, replace, options }: Add) -> Outcome {
     Ok(Exit::Ok)
 }
 
-/// Builds a context from `options`, taking unset values from `base`.
+/// Builds a context from `options`, taking unset values from `base_context`.
 fn context_from_options(options: ConnectionOptions, base: Context) -> Result<Context, Failure> {
     let has_new_target = options.cluster.is_some() || !options.endpoint.is_empty();
     let (cluster, endpoints, region) = match has_new_target {

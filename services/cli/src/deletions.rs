@@ -49,9 +49,10 @@ struct DeletionRow {
     name: String,
     id: u64,
     deleted_at_ms: u64,
-    /// ID of the stream that now has the same name.
+    /// ID of the stream that was created later under the same name, if any.
     recreated_as: Option<u64>,
-    /// Stray event count for each region that has stray events or may not know of the deletion yet.
+    /// For each region, the number of events that it accepted after the deletion. Regions that may not know of the
+    /// deletion yet are listed too.
     regions: BTreeMap<String, u64>,
     events: u64,
 }
@@ -173,7 +174,7 @@ pub async fn recover(args: Recover) -> Outcome {
     Ok(Exit::Ok)
 }
 
-/// Waits until all published events are stored, then records them as settled.
+/// Waits until the republished events are stored, then tells the cluster that their originals need no more recovery.
 async fn checkpoint(
     admin: &Admin,
     id: StreamId,
@@ -184,9 +185,9 @@ async fn checkpoint(
     Ok(admin.settle_deletion(id, progress.take_unsettled()).await?)
 }
 
-/// Tracks which stray events still have to be republished.
+/// Tracks which events of a deleted stream still have to be republished.
 struct RecoveryProgress {
-    /// End offset of each lane that has stray events left.
+    /// End offset of each lane that still has events to recover.
     ends: BTreeMap<Lane, Offset>,
     /// Next offset of each lane that advanced since the last checkpoint.
     unsettled: BTreeMap<Lane, Offset>,
@@ -209,7 +210,7 @@ impl RecoveryProgress {
         self.ends.is_empty()
     }
 
-    /// Records a range of a lane as handled. Returns `false` if the range contains no stray events to recover.
+    /// Marks offsets `first_offset..next_offset` of `lane` as handled. Returns `false` if none of them needed recovery.
     fn accept(&mut self, lane: Lane, first: Offset, next: Offset) -> bool {
         let Some(&end) = self.ends.get(&lane) else { return false };
         if next >= end {

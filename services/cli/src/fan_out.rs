@@ -9,7 +9,7 @@ use meridian_sdk::SdkError;
 use meridian_terminal::exit::Failure;
 use tokio::time::{Instant, timeout_at};
 
-/// How long to wait for the other regions after the first response, when the results are only displayed.
+/// How long to wait for slower regions once the first region has responded, in commands that only display results.
 pub const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The result of querying several regions.

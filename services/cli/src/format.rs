@@ -39,8 +39,8 @@ pub fn run(args: &Args) -> Outcome {
     Ok(Exit::Ok)
 }
 
-/// If run as root, re-executes the command as the owner of `dir`, who could not open the new files otherwise. Returns
-/// if that is unnecessary or not permitted.
+/// If run as root, re-executes the command as the owner of `dir`, so that the owner can open the new files. Returns
+/// only if that is unnecessary or fails.
 fn reexec_as_owner(dir: &Path) {
     let Ok(owner) = dir.metadata() else { return };
     let is_root = std::fs::metadata("/proc/self").is_ok_and(|metadata| metadata.uid() == 0);

@@ -49,11 +49,11 @@ struct GapRow {
     since_ms: u64,
     /// Time at which the last missing event was received.
     newest_ms: u64,
-    /// Regions that were unreachable when the events were requested.
+    /// Regions that could not be asked for the missing events, because they were unreachable.
     unasked: Vec<String>,
-    /// Whether this region's retention would have deleted the events by now.
+    /// Whether this region's retention would have deleted the missing events by now.
     expired: bool,
-    /// Regions from which readers can still fetch the events.
+    /// Regions from which readers can still fetch the missing events.
     held_by: Vec<String>,
     /// Whether the region stored the events but dropped them because its disk was full.
     dropped_early: bool,

@@ -1,7 +1,7 @@
 //! The `meridian` binary.
 //!
-//! Requested output goes to stdout and everything else to stderr, and exit codes are meaningful. Server crates may only
-//! be used through `node`, for `serve` and `dev`.
+//! Requested output goes to stdout and everything else to stderr. The exit code identifies the kind of failure. The CLI
+//! may use server code only through the `meridian_node` crate, for `serve` and `dev`.
 
 mod backup;
 mod commands;

@@ -150,7 +150,7 @@ struct NodeRow {
     disk: String,
     /// One of `live`, `draining`, `dead`, `cut off`, `joining`, `not joined` and `unknown`.
     state: &'static str,
-    /// `None` if the responding node does not know.
+    /// Whether the node is alive. `None` if the node that was queried does not know.
     live: Option<bool>,
     draining: Option<bool>,
     /// `Some(false)` if the node was added but has not joined yet.
@@ -209,8 +209,8 @@ async fn drain(args: Drain) -> Outcome {
     Ok(exit)
 }
 
-/// Reports what a draining node still holds. A replica set that is still changing may depend on the node, so the drain
-/// waits for it too.
+/// Reports how many replicas a draining node still has. The drain also waits for shards whose membership is changing,
+/// because they may still need the node.
 fn drain_status(id: NodeId, node: &str, shards: &[Shard]) -> WaitStatus {
     let has_replica = |shard: &&Shard| shard.members.contains(&id.0) || shard.learner == Some(id.0);
     let replicas = shards.iter().filter(has_replica).count() as u64;
@@ -324,8 +324,8 @@ fn seed_endpoints(config: &NodeConfig) -> Vec<String> {
 }
 
 async fn list(args: List) -> Outcome {
-    // Only a region's own nodes know their state. If not all regions can be addressed yet, query only the one that was
-    // named.
+    // Query every region, because a node's state is known only in its own region. If that is not possible yet, query
+    // only the region on the command line.
     let regions = match args.target.all_regions(args.timeout).await {
         Ok(regions) => regions,
         Err(_) => args.target.selected_regions(args.timeout).await?,

@@ -16,7 +16,7 @@ pub struct OverviewClient {
     timeout: Duration,
     /// Client for any node of the cluster.
     admin: Admin,
-    /// Whether that node does not support the overview request.
+    /// Whether the node behind `admin` is too old to support the overview request.
     is_unsupported: bool,
     /// Clients for each region's nodes, created when they are first needed.
     region_nodes: Option<Vec<(String, Vec<Admin>)>>,
@@ -38,8 +38,8 @@ impl OverviewClient {
         }
     }
 
-    /// Like `fetch`, but queries each region directly if that node fails or cannot reach a region. Also returns whether
-    /// any node rejected the request.
+    /// Fetches the overview from one node, and queries each region directly if that node fails or cannot reach a
+    /// region. Also returns whether any node rejected the request.
     pub async fn fetch_with_fallback(&mut self) -> Result<(GetWorldResponse, bool), Failure> {
         if let Some(Ok(overview)) = self.query_single().await {
             let is_complete = overview.regions.iter().all(|region| region.unreachable.is_empty());
@@ -50,7 +50,7 @@ impl OverviewClient {
         self.query_each().await
     }
 
-    /// Returns `None` if the node runs version 0.1.0, which lacks this request.
+    /// Asks one node for the whole overview. Returns `None` if the node runs version 0.1.0, which lacks this request.
     async fn query_single(&mut self) -> Option<Result<GetWorldResponse, SdkError>> {
         if self.is_unsupported {
             return None;

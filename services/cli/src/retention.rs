@@ -22,9 +22,10 @@ const FOREVER: &str = "forever";
 const ALL: &str = "all";
 /// Shortest retention time that a stream accepts.
 const MIN_RETENTION: Duration = Duration::from_secs(60);
-/// Minimum time that late events from another region are retained, unless the retention itself is shorter.
+/// How long a region keeps mirrored events that had already expired on arrival, unless the stream's retention is
+/// shorter.
 const LATE_EVENT_RETENTION_MS: u64 = 3_600_000;
-/// A smaller size without a unit is rejected, because the unit was probably forgotten.
+/// A retention size below this is rejected if it has no unit, because the user probably forgot the unit.
 const MIN_UNITLESS_BYTES: u64 = 1 << 20;
 /// A region that does not respond within this time is left out of the preview.
 const PREVIEW_TIMEOUT: Duration = Duration::from_secs(5);
@@ -149,8 +150,8 @@ struct RegionResponses {
     unreachable: Vec<String>,
 }
 
-/// Queries each region's retention. After the first response, the others have `others_timeout`. Unreachable regions are
-/// also reported on stderr.
+/// Queries each region's retention, and reports unreachable regions on stderr. After the first response, the other
+/// regions have `straggler_timeout` to respond.
 async fn query_retention(
     regions: &[RegionClient],
     stream: &str,
@@ -192,7 +193,7 @@ fn describe_losses(RegionResponses { responses, unreachable }: &RegionResponses)
     (!losses.is_empty()).then(|| losses.join(", "))
 }
 
-/// Asks for confirmation of `effect`, or only prints it with `--yes` or without a terminal.
+/// Asks the user to confirm the deletion described by `effect`. With `--yes` or without a terminal, only prints it.
 fn confirm(effect: &str, yes: bool) -> Result<(), Failure> {
     if !yes && prompt::is_interactive() {
         return prompt::confirm(&format!("{effect}. This cannot be undone. Continue?"));
@@ -221,7 +222,7 @@ pub async fn confirm_settings(
     let preview = match preview.await {
         Ok(preview) => preview,
         Err(failure) if is_shorter => return Err(failure),
-        // No events are deleted, and the disk forecast is only informational.
+        // Ignore a failed preview, because retention is not being shortened and so no events are deleted.
         Err(_) => return Ok(()),
     };
     for response in &preview.responses {
@@ -297,7 +298,7 @@ pub async fn trim(args: Trim) -> Outcome {
         TrimPoint::Time(time) => WhatIf::ReceivedBeforeMs(time.0),
         TrimPoint::Cursor(cursor) => WhatIf::TrimmedBefore(cursor.to_bytes().into()),
     };
-    // A real trim needs a response from every region.
+    // Unless this is a dry run, wait the full timeout, because trimming by time needs a response from every region.
     let others_timeout = if args.dry_run { STRAGGLER_TIMEOUT } else { args.timeout };
     let regions = args.target.all_regions(args.timeout).await?;
     let preview = query_retention(&regions, &args.stream, Some(&what_if), others_timeout).await?;
@@ -353,8 +354,8 @@ fn check_cursor_in_range(cursor: &Cursor, responses: &[GetRetentionResponse]) ->
     }
 }
 
-/// Returns the furthest trim position of any region. A region that still stores events that others deleted knows best
-/// where a time falls.
+/// Converts a trim time to a cursor, taking for each lane the highest offset that any region would trim to. Regions can
+/// differ, because some have already deleted older events.
 fn trim_cursor(responses: &[GetRetentionResponse]) -> Result<Cursor, Failure> {
     let mut cursor = Cursor::start(StreamId(responses.first().map_or(0, |response| response.stream_id)));
     for retained in
@@ -414,11 +415,11 @@ struct LaneRow {
     oldest_ms: Option<u64>,
     /// Time at which the first event expires. If it is in the past, deletion is imminent.
     goes_at_ms: Option<u64>,
-    /// Number of events that are due for deletion.
+    /// Number of events past the retention limit that are still stored.
     going: u64,
     /// Regions that have not yet mirrored all events due for deletion.
     unread_by: Vec<String>,
-    /// Whether those events are retained until the regions in `unread_by` have mirrored them.
+    /// Whether deletion of the expired events waits until the regions in `unread_by` have mirrored them.
     held: bool,
 }
 

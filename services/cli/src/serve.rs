@@ -45,7 +45,7 @@ pub fn run(args: &Args) -> Outcome {
             ),
         });
     }
-    // Everything acknowledged is on disk, so there is no need to wait for the remaining tasks.
+    // Do not wait for the remaining tasks, because all acknowledged events are already on disk.
     runtime.shutdown_background();
     result.map_err(serve_failure).map(|()| Exit::Ok)
 }
@@ -62,7 +62,8 @@ pub fn cancel_on_stdin_eof(stop: CancellationToken) {
 /// Converts a node error to a `Failure`. Configuration errors count as bad input, because a restart would not fix them.
 fn serve_failure(error: ServeError) -> Failure {
     let exit = match &error {
-        // The address may become available, so the service manager should restart the node.
+        // The listen address may be assigned to this machine later, so use an exit code that makes the service manager
+        // restart the node.
         ServeError::Listen { source, .. } if source.kind() == std::io::ErrorKind::AddrNotAvailable => {
             Exit::Rejected
         }

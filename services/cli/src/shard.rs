@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use crate::shard_wait;
 use crate::shard_wait::WaitStatus;
 
-/// Time that a region's nodes may take to learn of a scheduled move.
+/// How long a scheduled replica move may appear not to have started before it counts as cancelled.
 const MOVE_START_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Shard commands.
@@ -88,7 +88,7 @@ struct ShardRow {
     learner: Option<u32>,
     version: u32,
     changing: bool,
-    /// The reporting node, to which `role` and the log positions refer.
+    /// The node that reported this row. `role`, `appended`, `committed` and `applied` describe its replica.
     node: u32,
     role: &'static str,
     appended: u64,

@@ -21,8 +21,8 @@ pub enum WaitStatus {
     Failed(String),
 }
 
-/// Polls the shards until `check` reports that they have settled, and prints progress periodically. Ctrl-C stops only
-/// the waiting, not the operation.
+/// Polls the shards until `check` returns `Settled`, and prints progress periodically. Ctrl-C stops the polling, but
+/// the move or drain continues in the cluster.
 pub async fn wait(admin: &Admin, mut check: impl FnMut(&[Shard]) -> WaitStatus) -> Outcome {
     let signals = Signals::listen()?;
     let mut last_report: Option<Instant> = None;

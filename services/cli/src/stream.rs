@@ -310,7 +310,8 @@ async fn create(args: Create) -> Outcome {
     print(&row, args.json)
 }
 
-/// The warning for a stream named `REGION.STREAM`, which is also the name of a Kafka topic.
+/// Returns a warning if a stream is named `REGION.STREAM`, because it then hides the Kafka topic that carries that
+/// region's events.
 fn hidden_topic_warning(name: &str, region: &str) -> Option<String> {
     let stream = name.strip_prefix(region)?.strip_prefix('.').filter(|stream| !stream.is_empty())?;
     Some(format!(
@@ -375,7 +376,7 @@ async fn update(args: Update) -> Outcome {
         let is_shorter = shortens_retention(&before, &settings);
         retention::confirm_settings(&args.target, &args.stream, &settings, is_shorter, args.yes).await?;
     }
-    // Passing the version keeps a concurrent change from being overwritten.
+    // Pass the stream's version, so that the update fails instead of overwriting a concurrent change.
     let row = StreamRow::from(admin.update_stream(&args.stream, settings, current.version).await?);
     if !args.json {
         eprintln!("stream {} is now at version {}", row.name, row.version);
@@ -384,7 +385,7 @@ async fn update(args: Update) -> Outcome {
     print(&row, args.json)
 }
 
-/// Returns whether `after` lowers a retention limit in any region.
+/// Returns whether `new_settings` has a lower retention limit than `old_settings` in any region.
 pub fn shortens_retention(before: &StreamSettings, after: &StreamSettings) -> bool {
     let limits = |settings: &StreamSettings, region: Option<&String>| {
         let overrides =
@@ -453,7 +454,7 @@ impl From<Stream> for StreamRow {
 }
 
 impl StreamRow {
-    /// Fails if protection was requested and is not in effect: an older node ignores the setting.
+    /// Fails if deletion protection was requested but is off, which happens when an older node ignores the setting.
     fn check_protection(&self, requested: bool) -> Result<(), Failure> {
         if self.deletion_protection || !requested {
             return Ok(());
@@ -480,7 +481,7 @@ fn print(row: &StreamRow, as_json: bool) -> Outcome {
     output::line(format_args!("partitions:  {}", row.partitions))?;
     output::line(format_args!("retention:   {time}, size limit per lane: {size}"))?;
     for (region, overrides) in &row.region_retention {
-        // Print only the overridden limits; the others are the stream's.
+        // Print only the limits that this region overrides.
         let time = overrides.retention_ms.map(|ms| retention::format_time_limit(Some(ms)));
         let size = overrides
             .retention_bytes

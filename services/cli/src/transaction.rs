@@ -85,7 +85,8 @@ fn parse_skip_after(text: &str) -> Result<Duration, String> {
 }
 
 impl SkipSetting {
-    /// Sets or removes the label, if the option was given.
+    /// Stores `--skip-stalled-transactions-after` as a stream label, or removes the label for `never`. Does nothing
+    /// without the option.
     pub fn apply_to(&self, settings: &mut StreamSettings) {
         let Some(after) = self.skip_stalled_transactions_after else { return };
         if after == Duration::MAX {
@@ -257,8 +258,8 @@ pub async fn reporting_stalls<T>(mut stalls: StalledTransactions, reading: impl 
             result = &mut reading => Some(result),
             Ok(()) = stalls.changed() => None,
         };
-        // Check after the reader ends too, because the mark that ends `--until-caught-up` may be the first to report a
-        // stall.
+        // Check for stalls even after the read has finished, because its last progress mark may be the first to report
+        // one.
         let stalled = stalls.borrow_and_update().clone();
         for new in stalled.iter().filter(|row| !printed.contains(row)) {
             eprintln!("meridian: {}", new.message);

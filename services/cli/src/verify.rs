@@ -68,8 +68,8 @@ pub async fn run(args: Args) -> Outcome {
     Ok(if report.agree { Exit::Ok } else { Exit::CheckFailed })
 }
 
-/// Waits until all regions report the same end offsets, or until the deadline. Reading them earlier would prove nothing
-/// new.
+/// Waits until all regions report the same end offsets, or until the deadline, so that the stream is not reread while
+/// mirrors are still behind.
 async fn wait_for_equal_ends(copies: &[RemoteCopy], deadline: Instant) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -96,7 +96,7 @@ fn may_converge(report: &Report) -> bool {
         .all(|copy| !matches!(copy.status, CopyStatus::Differs { .. } | CopyStatus::Damaged { .. }))
 }
 
-/// Returns an error if no region responded, since that is not a failed verification.
+/// Returns a connection or rejection error if no region responded, so that this is not reported as a data mismatch.
 fn no_response_failure(report: &Report) -> Option<Failure> {
     if report.silent_regions() < report.regions.len() {
         return None;

@@ -43,7 +43,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         client_descriptors.file_descriptor_set().encode_to_vec(),
     )?;
 
-    // Only the pool has the method options: a `FileDescriptorSet` drops extensions.
+    // Read the methods from the descriptor pool, because a `FileDescriptorSet` drops their custom options.
     let pool = client_descriptors.descriptor_pool();
     let mut methods = Vec::new();
     for name in CLIENT_PROTOS {

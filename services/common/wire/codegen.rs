@@ -60,7 +60,7 @@ pub fn call_tables(methods: &[MethodDescriptor]) -> String {
             let needs = if access.0.has_field_by_name("any_principal") {
                 String::new()
             } else {
-                // An empty pair would allow every principal.
+                // Require both a permission and a scope, because leaving them empty would allow every principal.
                 let (permission, scope) = (access.text("permission"), access.text("scope"));
                 assert!(
                     !permission.is_empty() && !scope.is_empty(),
@@ -117,7 +117,8 @@ pub fn audit_functions(methods: &[MethodDescriptor]) -> Result<String, String> {
     ))
 }
 
-/// Generates a block that decodes `message`, fills `details`, and evaluates to the resource and the target.
+/// Generates code that decodes a request, fills in the audit record's `details`, and evaluates to its resource and
+/// target.
 fn summary_code(request: &MessageDescriptor, access: &Rule, audit: &Rule) -> Result<String, String> {
     let mut code = format!("let request: v1::{} = decode(message)?;\n", request.name());
     for option in ["details", "details_if_set", "counts"] {
@@ -154,7 +155,7 @@ fn summary_code(request: &MessageDescriptor, access: &Rule, audit: &Rule) -> Res
         scope => return Err(format!("an audited method cannot have the scope {scope:?}")),
     };
 
-    // Split at the braces, the template alternates between literal text and paths.
+    // When the audit target template is split at braces, the parts alternate between literal text and field paths.
     let (mut template, mut arguments) = (String::new(), String::new());
     for (index, part) in audit.text("target").split(['{', '}']).enumerate() {
         if index % 2 == 0 {

@@ -65,7 +65,7 @@ fn not_found() -> Response<Bytes> {
 impl File {
     fn respond(&self, headers: &HeaderMap) -> Response<Bytes> {
         let gzip = self.gzip.filter(|_| accepts_gzip(headers));
-        // Each encoding has its own ETag.
+        // Give the gzip version its own ETag, because its bytes differ.
         let etag = format!("\"{}{}\"", self.hash, if gzip.is_some() { "-gzip" } else { "" });
         let is_cached = header_values(headers, IF_NONE_MATCH).any(|tag| tag.trim_start_matches("W/") == etag);
         let body = if is_cached { &[][..] } else { gzip.unwrap_or(self.plain) };

@@ -12,8 +12,8 @@ use http::{HeaderMap, Request};
 /// Decides which browser requests a node accepts.
 #[derive(Clone, Debug)]
 pub struct RequestGuard {
-    /// Whether authentication is enabled. If it is, the API key or session decides access, and a page under another
-    /// host name has neither.
+    /// Whether authentication is enabled. If so, the loopback and host name checks are skipped, because a page on
+    /// another host has no API key or session.
     pub auth_required: bool,
     /// Trusted host names of this node, in lower case.
     pub hosts: Vec<String>,
@@ -56,7 +56,7 @@ fn host<B>(request: &Request<B>) -> Option<&str> {
 /// Returns whether a page of another site sent the request. Non-browser clients send no site headers, so they pass.
 fn is_cross_site<B>(request: &Request<B>) -> bool {
     let header = |name: &str| request.headers().get(name).map(|value| value.to_str().unwrap_or_default());
-    // Over TLS and on loopback, browsers set `Sec-Fetch-Site`, which proxies do not change.
+    // Prefer `Sec-Fetch-Site`, because proxies do not change it. Browsers send it over TLS and on loopback.
     if let Some(site) = header("sec-fetch-site") {
         return !matches!(site, "same-origin" | "none");
     }
@@ -135,7 +135,7 @@ mod tests {
             (vec![host, ("origin", "https://evil.example")], true),
             (vec![host, ("origin", "null")], true),
             (vec![("origin", "http://127.0.0.1:7601")], true),
-            // Behind a proxy that rewrites the `Host` header.
+            // A same-origin request through a proxy that rewrites the `Host` header.
             (vec![host, ("origin", "https://console.example"), ("sec-fetch-site", "same-origin")], false),
             (vec![host, ("sec-fetch-site", "none")], false),
             (vec![host, ("sec-fetch-site", "same-site")], true),

@@ -26,7 +26,7 @@ pub struct IssuedCertificate {
     pub files: TlsFiles,
     /// The certificate that was overwritten, if it is still valid.
     pub replaced: Option<CertificateNames>,
-    /// The CA's expiry time, if it shortened the requested lifetime.
+    /// The CA's expiry time, if the certificate's lifetime was shortened to end with the CA's.
     pub capped_expiry: Option<SystemTime>,
 }
 
@@ -127,7 +127,8 @@ impl AuthorityDir {
         std::fs::create_dir_all(target_dir).map_err(io_error(target_dir))?;
         let validity = Validity::lasting(lifetime);
         let issued = self.authority.issue(subject, validity)?;
-        // Archive the existing certificate first, because older releases did not.
+        // Archive the certificate before overwriting it, because older releases did not archive certificates when
+        // issuing them.
         let path = target_dir.join(format!("{file}.crt"));
         let replaced = match path.exists() && self.authority.has_issued(&path).unwrap_or(false) {
             true => Some(self.archive(&path, name)?),

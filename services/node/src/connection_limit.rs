@@ -19,8 +19,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 
 /// Time for the TLS handshake and the headers of the first request.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(15);
-/// Time from the end of a response to the complete headers of the next request. Load balancers commonly close after 60 seconds, and
-/// should do so first.
+/// Maximum time from the end of a response to the next request's complete headers. Longer than load balancers' usual 60
+/// seconds, so that they close the connection first.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
@@ -28,8 +28,8 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// A plaintext connection, or one that has completed its TLS handshake.
 pub(crate) type AcceptedStream = MaybeTlsStream<LimitedStream>;
 
-/// Keeps at most `limit` of the incoming connections open, and runs their TLS handshakes concurrently. `tls` logs the failed ones.
-/// Timeouts are enforced as long as the stream is polled.
+/// Keeps at most `limit` incoming connections open, and runs their TLS handshakes concurrently. `tls` logs failed
+/// handshakes. Timeouts are enforced only while the returned stream is polled.
 pub(crate) fn limit_connections(
     incoming: impl Stream<Item = io::Result<TcpStream>> + Send + 'static,
     listener: &'static str,
@@ -149,7 +149,7 @@ impl Activity {
     }
 }
 
-/// Marks a connection as in use until dropped. See [`Activity::begin`].
+/// Marks a connection as in use until dropped. See [`ConnectionActivity::mark_in_use`].
 pub(crate) struct InUseGuard(Activity);
 
 impl Drop for InUseGuard {
@@ -185,7 +185,7 @@ impl LimitedStream {
 }
 
 impl Drop for LimitedStream {
-    /// Requests that are still running must not keep the socket open.
+    /// Closes the socket, even if running requests still share its slot.
     fn drop(&mut self) {
         self.0.0.lock().tcp = None;
     }

@@ -32,13 +32,13 @@ pub enum LostPart {
          directory"
     )]
     Volume,
-    /// The catalog's Raft group.
+    /// The directory of the catalog's Raft group.
     #[error(
         "the `catalog` directory is missing or empty. It stores the cluster's identity and this node's \
          Raft votes. {LOST_RAFT_GROUP_ADVICE}"
     )]
     Catalog,
-    /// The placement's Raft group.
+    /// The directory of the shard placement Raft group.
     #[error(
         "the `placement` directory is missing or empty. It stores the region's shard leaders and this \
          node's Raft votes. {LOST_RAFT_GROUP_ADVICE}"
@@ -99,9 +99,9 @@ pub enum DataDirError {
 pub struct Layout {
     /// The data directory itself.
     pub root: PathBuf,
-    /// The volume, which is the source of truth.
+    /// The directory of the volume, which stores the node's events.
     pub volume: PathBuf,
-    /// The index, which is derived from the volume.
+    /// The directory of the index, which can be rebuilt from the volume.
     pub index: PathBuf,
     /// The catalog's Raft log and state.
     pub catalog: PathBuf,
@@ -125,8 +125,8 @@ impl Layout {
         }
     }
 
-    /// The placement directory for one incarnation of the region. Each has its own, so that earlier ones stay
-    /// unchanged.
+    /// The placement directory for one incarnation of the region. Incarnations use separate directories, so that
+    /// earlier ones stay unchanged.
     pub fn placement_dir(&self, incarnation: Incarnation) -> PathBuf {
         match incarnation.0 {
             1 => self.placement.clone(),
@@ -265,7 +265,7 @@ pub fn non_volume_parts(root: &Path) -> io::Result<Vec<String>> {
     let mut parts = Vec::new();
     for entry in entries {
         let entry = entry?;
-        // The node creates only UTF-8 names.
+        // Skip non-UTF-8 names, because the node never creates them.
         let Ok(name) = entry.file_name().into_string() else { continue };
         // Each incarnation of the region has its own placement directory.
         let is_part = name == "index" || name == "catalog" || name.starts_with("placement");
@@ -277,19 +277,13 @@ pub fn non_volume_parts(root: &Path) -> io::Result<Vec<String>> {
     Ok(parts)
 }
 
-/// Whether the node has joined its cluster and region. It creates no volume files before then.
-///
-/// # Errors
-/// The volume's directory cannot be listed.
+/// Whether the node has joined its cluster and region, which is true once any volume file exists.
 pub fn has_joined(volume: &dyn Disk) -> io::Result<bool> {
     Ok(volume.list()?.iter().any(|name| file_number(name).is_some()))
 }
 
-/// Returns the Raft groups that the node had joined but whose data is missing. Starting would recreate them and lose
-/// the node's votes.
-///
-/// # Errors
-/// The directories cannot be read.
+/// Returns the Raft groups that the node had joined but whose data is missing. The node must not start, because
+/// recreating these groups would lose its votes.
 pub fn lost_raft_groups(root: &Path, volume: &dyn Disk) -> io::Result<Vec<LostPart>> {
     if !has_joined(volume)? {
         return Ok(Vec::new());

@@ -1,7 +1,7 @@
-//! Tracks the disk's sync latency over the last few minutes.
+//! Tracks the disk's fsync latency over the last few minutes.
 //!
-//! Samples come from the volume's rounds. If there are too few, the disk is probed on request with small writes to a
-//! temporary file. The volume itself is never touched.
+//! Samples come from the volume's writes. If there are too few, the disk is probed on request with small writes to a
+//! temporary file, never to the volume.
 
 use std::fs::File;
 use std::io;
@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 
 /// Samples older than twice this interval are discarded.
 const ROTATION_INTERVAL: Duration = Duration::from_secs(5 * 60);
-/// With fewer samples, the 99th percentile is not meaningful.
+/// Minimum number of latency samples for a meaningful 99th percentile.
 const MIN_SAMPLES: u64 = 50;
 const MAX_PROBE_DURATION: Duration = Duration::from_secs(2);
 /// Bytes written before each probe sync.
@@ -45,7 +45,7 @@ struct Period {
 
 impl Default for Period {
     fn default() -> Self {
-        // Two significant digits are precise enough, and use 10 KiB.
+        // Two significant digits are precise enough, and keep the histogram at 10 KiB.
         let latencies = Histogram::new_with_bounds(1, MAX_LATENCY_US, 2);
         Self {
             latencies: latencies.unwrap_or_else(|_| unreachable!("the histogram bounds are valid")),
@@ -131,7 +131,8 @@ impl DiskSyncs {
     }
 }
 
-/// Overwrites one block and times the sync. Overwriting matches the volume, whose files are preallocated.
+/// Overwrites one block and times the fsync. It overwrites rather than appends, as the volume does with its
+/// preallocated files.
 fn timed_sync(file: &File) -> io::Result<Duration> {
     file.write_all_at(&[0x5a; PROBE_BYTES], 0)?;
     let start = Instant::now();

@@ -6,8 +6,8 @@ pub(crate) fn fatal(what: &str) -> ! {
     std::process::abort()
 }
 
-/// Makes a panic in any thread abort the process after the message is printed. A panic means a broken invariant. If
-/// only the task exited, its shard would stop responding while the node appeared healthy.
+/// Makes a panic in any thread abort the process after printing its message. Otherwise a panicked shard task would stop
+/// responding while the node appeared healthy.
 pub fn abort_on_panic() {
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {

@@ -5,10 +5,10 @@
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
-/// Descriptors needed besides client connections: volume files, the index's tables, links, and the minimum of [`admin_connections`]
-/// and [`peer_connections`].
+/// File descriptors needed besides client connections: volume files, index tables, links, and the minimum admin and
+/// peer connection limits.
 const RESERVED_FDS: u64 = 512;
-/// Cap on the requested limit, because some systems allow a billion.
+/// Cap on the requested open file limit, because some systems allow a billion.
 const MAX_FDS: u64 = 1 << 20;
 
 /// The open file limit is too low for the configuration.
@@ -46,7 +46,7 @@ pub fn peer_connections(clients: usize) -> usize {
     (spare_fds(clients) / 4).clamp(128, 4096)
 }
 
-/// Number of file descriptors beyond those that [`reserve`] requires.
+/// Number of file descriptors beyond those that [`raise_fd_limit`] requires.
 fn spare_fds(clients: usize) -> usize {
     let allowed = getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(soft, _)| soft.min(MAX_FDS));
     allowed.saturating_sub(RESERVED_FDS + clients as u64) as usize

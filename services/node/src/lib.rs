@@ -1,7 +1,6 @@
-//! Configuration and composition of one node.
+//! Loads a node's `node.toml`, then starts, connects and stops the node's components.
 //!
-//! Flows in: a `node.toml`. Flows out: a running node, or an error that says what to do. Must never decide anything
-//! about data: it only reads settings, starts things, wires them to each other and ends them.
+//! This crate makes no decisions about stored data.
 
 pub mod certificates;
 pub mod config;

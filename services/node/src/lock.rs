@@ -14,7 +14,7 @@ pub enum LockError {
     #[error("{} is in use by {holder}: stop that process first, or use another directory", dir.display())]
     InUse {
         dir: PathBuf,
-        /// A description of the holder, with its process id if known.
+        /// A description of the process that holds the lock, with its id if known.
         holder: String,
     },
     #[error("cannot lock {}: {source}", dir.display())]
@@ -80,7 +80,7 @@ fn describe_holder(file: File) -> String {
 
 impl Drop for DirLock {
     fn drop(&mut self) {
-        // Closing the file is not enough, because a forked child shares it until it calls `exec`.
+        // Unlock explicitly, because a forked child keeps the file open, and so locked, until it calls `exec`.
         let _ = self.file.unlock();
     }
 }

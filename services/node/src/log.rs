@@ -24,8 +24,8 @@ pub enum LogError {
 /// The level is invalid, or logging is already initialised.
 pub fn init(log: &LogSection) -> Result<(), LogError> {
     check_level(&log.level).map_err(LogError::InvalidLevel)?;
-    // Limit openraft to errors unless `log.level` names it. It logs each failed heartbeat twice a second, and the node
-    // reports unreachable regions itself.
+    // Limit openraft to errors unless `log.level` names it, because it logs failed heartbeats twice a second and the
+    // node already reports unreachable regions.
     let directives = if log.level.contains("openraft") {
         log.level.clone()
     } else {

@@ -18,7 +18,7 @@ fn smallest_limit(read: &dyn Fn(&Path) -> Option<String>) -> Option<u64> {
     let limits = dirs.map(|dir| dir.join("memory.max"));
     // The cgroup v1 limit, as seen from inside a container.
     let limits = limits.chain(["/sys/fs/cgroup/memory/memory.limit_in_bytes".into()]);
-    // An unlimited group contains `max`, which does not parse and is skipped.
+    // An unlimited cgroup's file contains `max`, which does not parse and is skipped.
     limits.filter_map(|file| read(&file)?.trim().parse().ok()).chain(machine).min()
 }
 

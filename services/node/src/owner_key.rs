@@ -15,15 +15,15 @@ use meridian_gateway::Gateway;
 
 use crate::config::NodeConfig;
 
-/// The file from which the operator reads the key.
+/// The file from which the operator reads the owner API key.
 const KEY_FILE: &str = "owner.key";
-/// A copy of the key, which is deleted once the catalog has registered it.
+/// A copy of the owner API key, deleted once the catalog has registered the key.
 const PENDING_KEY_FILE: &str = "owner.key.waiting";
 const OWNER_PRINCIPAL: &str = "user:owner";
-/// Interval between checks for a key created while the node is running.
+/// Interval between checks for an owner API key created while the node is running.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Path of the key that [`create`] writes.
+/// Path of the owner API key file that [`create`] writes.
 pub fn path(config: &NodeConfig) -> PathBuf {
     config.data_dir().join(KEY_FILE)
 }
@@ -39,12 +39,12 @@ pub fn create(config: &NodeConfig) -> io::Result<()> {
     replace(&config.data_dir().join(PENDING_KEY_FILE), line.as_bytes(), Readers::Owner)
 }
 
-/// Whether a key is still waiting to be registered in the catalog.
+/// Whether an owner API key is still waiting to be registered in the catalog.
 pub fn is_pending(config: &NodeConfig) -> bool {
     config.data_dir().join(PENDING_KEY_FILE).exists()
 }
 
-/// Registers the pending key in the catalog, if there is one.
+/// Registers the pending owner API key in the catalog, if there is one.
 pub(crate) async fn register_pending(config: &NodeConfig, gateway: &Gateway) {
     let pending = config.data_dir().join(PENDING_KEY_FILE);
     let Ok(text) = fs::read_to_string(&pending) else { return };
@@ -63,7 +63,8 @@ pub(crate) async fn register_pending(config: &NodeConfig, gateway: &Gateway) {
     }
 }
 
-/// Periodically registers keys created while the node is running. Returns immediately unless the node is a founder.
+/// Periodically registers owner API keys created while the node is running. Returns immediately unless the node is a
+/// founder.
 pub(crate) async fn run_registration_loop(config: &NodeConfig, gateway: &Gateway) {
     while config.is_founder() {
         tokio::time::sleep(POLL_INTERVAL).await;

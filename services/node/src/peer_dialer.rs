@@ -38,16 +38,17 @@ use crate::tls::PeerTls;
 
 /// Connect timeout for connections that no client is waiting for.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Connect timeout when another address remains to be tried. A host that is gone does not refuse the connection.
+/// Connect timeout when another address remains to be tried. It is short because an unreachable host never refuses the
+/// connection.
 const FALLBACK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay between connecting and verifying the peer. It limits how often an address that leads to the wrong node is
 /// redialled.
 const IDENTITY_CHECK_DELAY: Duration = Duration::from_millis(500);
 /// HTTP/2's maximum flow-control window.
 const MAX_WINDOW_BYTES: usize = (1 << 31) - 1;
-/// Bytes by which the connection window exceeds the stream window, to leave capacity for other streams.
+/// Bytes by which the HTTP/2 connection window exceeds the stream window, to leave capacity for other HTTP/2 streams.
 const CONNECTION_WINDOW_HEADROOM: usize = 8 * 1024 * 1024;
-/// Window for connections within the region, which carry messages and repair frames.
+/// HTTP/2 flow-control window for connections within the region, which carry messages and repair frames.
 const LOCAL_WINDOW_BYTES: usize = 4 * 1024 * 1024;
 
 /// The addresses of a node.
@@ -76,8 +77,8 @@ impl PeerAddress {
     async fn verify(&self, address: String, channel: Channel, node: NodeId, hello: v1::Hello) -> bool {
         let mut client = PeerServiceClient::new(channel);
         let response = timeout(CONNECT_TIMEOUT, client.greet(hello)).await;
-        // A rejection does not identify the peer. A false alarm is cheap: the address is still tried, after the other
-        // one.
+        // Treat a rejected greeting as the wrong node. A false alarm is cheap, because a suspect address is only tried
+        // last.
         let is_expected_node = matches!(&response, Ok(Ok(hello)) if hello.get_ref().node == node.0);
         let mut suspect = self.suspect.write();
         if is_expected_node {
@@ -110,7 +111,7 @@ impl IdentityCheck {
         let Some(channels) = self.channels.upgrade() else { return };
         let channel = channels.lock().get(&self.node).map(|cached| cached.channel.clone());
         let Some(channel) = channel else { return };
-        // Dropping a good channel costs one connection: calls in flight keep the old one.
+        // Dropping a good channel by mistake only costs a reconnect, because calls in flight keep the old connection.
         if !peer.verify(address, channel, self.node, self.hello).await {
             channels.lock().remove(&self.node);
         }
@@ -259,7 +260,7 @@ struct Connector {
     tls: Option<(ClientTls, ServerIdentity)>,
     /// Socket receive buffer size for bulk transfers, or `None` for the system default.
     receive_buffer_bytes: Option<usize>,
-    /// Runs after each connect.
+    /// Verifies the peer's identity after each connect.
     check: Option<IdentityCheck>,
 }
 
@@ -273,8 +274,8 @@ impl tower::Service<Uri> for Connector {
     }
 
     fn call(&mut self, _: Uri) -> Self::Future {
-        // Connect in a separate task. A channel drives the connection only while a caller waits, and most callers time
-        // out before a handshake completes.
+        // Connect in a separate task, because a channel drives the connection only while a caller waits, and most
+        // callers time out before a handshake completes.
         let connecting = tokio::spawn(self.clone().connect());
         Box::pin(async move { connecting.await.map_err(io::Error::other)? })
     }
@@ -406,8 +407,8 @@ impl Dialer for PeerDialer {
                 .connect_with_connector(connector)
                 .await
                 .map_err(|error| error_chain(&error))?;
-            // The caller's own greeting fails at a wrong node. This check makes its next attempt start with the other
-            // address.
+            // Check the first address in the background, so that the caller's next dial starts with the other address
+            // if the first leads to the wrong node.
             if is_plaintext && let [first, _] = &addresses[..] {
                 let (first, channel) = (first.clone(), channel.clone());
                 tokio::spawn(async move { peer.verify(first, channel, node, hello).await });

@@ -18,7 +18,8 @@ pub(crate) struct PeerStream {
     stream: AcceptedStream,
     /// Bytes received, counted until the preface is complete.
     received: usize,
-    /// Held from the end of the preface: keepalive pings then replace the listener's timeouts.
+    /// Suspends the listener's timeouts once the HTTP/2 preface has arrived, because keepalive pings then detect dead
+    /// peers.
     established: Option<InUseGuard>,
 }
 

@@ -28,7 +28,7 @@ pub fn reserve_free(count: usize) -> Option<Vec<u16>> {
             break;
         }
         let port = first + ((start + step) % span) as u16;
-        // The UDP port of the same number is a lock between processes, which leaves the TCP port free for a node.
+        // Bind the UDP port with the same number as a cross-process lock, so that the TCP port stays free for a node.
         if let Ok(lock) = UdpSocket::bind((Ipv4Addr::LOCALHOST, port))
             && check_free(port).is_ok()
         {

@@ -11,7 +11,7 @@ use nix::sys::time::TimeValLike as _;
 /// Linux reports times to user space in hundredths of a second, regardless of the kernel's tick rate.
 const TICKS_PER_SECOND: u64 = 100;
 
-/// Updates the metrics for the process and for the disk that contains `data`.
+/// Updates the metrics for the process and for the disk that contains `data_dir`.
 pub fn collect(metrics: &Metrics, data: &Path) {
     if let Ok(usage) = getrusage(UsageWho::RUSAGE_SELF) {
         let micros = (usage.user_time() + usage.system_time()).num_microseconds();

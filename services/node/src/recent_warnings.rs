@@ -55,7 +55,7 @@ impl<S: Subscriber> Layer<S> for RecentWarningsLayer {
     }
 }
 
-/// Formats an event as its message followed by its fields.
+/// Formats a `tracing` event as its message followed by its fields.
 #[derive(Default)]
 struct LineVisitor {
     message: String,

@@ -58,7 +58,7 @@ use crate::tls::NodeTls;
 struct Node {
     config: NodeConfig,
     local_node: NodeIdentity,
-    /// The origin under which this process writes.
+    /// The origin (region and incarnation) under which this process writes events.
     home: Origin,
     clock: Arc<dyn Clock>,
     started_at: Timestamp,
@@ -68,9 +68,9 @@ struct Node {
     vetting: PeerValidator,
     /// Tracks which of this region's events other regions have stored.
     durable_board: Arc<DurableMarks>,
-    /// Connections for links, and for repairs.
+    /// Dials the connections for inter-region links and for frame repairs.
     link_dialer: Arc<PeerDialer>,
-    /// Connections for requests that clients wait for.
+    /// Dials other nodes for requests that clients are waiting for.
     read_dialer: Arc<PeerDialer>,
     tls: NodeTls,
     metrics: Arc<Metrics>,
@@ -80,7 +80,7 @@ struct Node {
     traces: MaybeTraces,
 }
 
-/// The gateway and the services for browsers. `None` until the node has opened its shards.
+/// The API services and the gRPC-Web handler. `None` until the node has opened its shards.
 type ServingSlot = Arc<RwLock<Option<(Admin, GrpcWebHandler)>>>;
 
 /// Services that the peer and admin listeners use, and that become available only after those have started.
@@ -221,8 +221,8 @@ async fn run_with_storage(
     gaps::open(node.region.gaps(), &data_dir.layout.root);
     let storage = Storage::open(node, data_dir)?;
     let outcome = serve_shards(node, &storage.host, agent, services, listeners, failure, stop).await;
-    // Always close in order. RocksDB aborts a process that exits with its files open. Also, a node keeps only the
-    // applied frames of a past incarnation, so those must reach the disk.
+    // Close the storage even after a failure, because RocksDB aborts a process that exits with its files open. Closing
+    // also flushes the applied frames, the only ones that a node keeps from a past incarnation.
     node.region.close();
     storage.close().await;
     *services.serving.write() = None;

@@ -30,7 +30,7 @@ pub(crate) struct PeerTls {
     pub renew_after: Duration,
 }
 
-/// A listener's name, its audience and its files.
+/// A listener's name, the kind of peer that it accepts, and its TLS files.
 type ListenerFiles = (&'static str, Audience, TlsFiles);
 
 fn listener_files(config: &NodeConfig) -> [ListenerFiles; 3] {
@@ -109,7 +109,7 @@ impl NodeTls {
         );
     }
 
-    /// The state of each listener's own certificate, and of the last of its CAs to expire.
+    /// The expiry of each listener's own certificate, and of its longest-lived CA.
     pub fn certificates(&self) -> Vec<v1::CertificateEnd> {
         let mut certificates = Vec::new();
         for (listener, tls) in self.listeners().into_iter().filter(|(_, tls)| tls.is_enabled()) {

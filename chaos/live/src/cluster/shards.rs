@@ -24,7 +24,7 @@ pub struct Leadership {
 }
 
 impl Leadership {
-    /// Returns, for each shard, the latest epoch with a self-reported leader and that leader's index.
+    /// Maps each shard to its leader's epoch and node index. If several nodes claim to lead, the latest epoch wins.
     pub fn leaders(&self) -> BTreeMap<u32, (u32, usize)> {
         let mut leaders: BTreeMap<u32, (u32, usize)> = BTreeMap::new();
         for (index, shards) in &self.reports {

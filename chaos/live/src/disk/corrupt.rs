@@ -9,7 +9,7 @@ use rand::{Rng, RngExt as _};
 
 use crate::error::{ChaosError, Context as _};
 
-/// Flips one bit of the byte at `offset`.
+/// Flips one bit of the byte at `byte_offset`.
 ///
 /// # Errors
 /// Fails if the offset is out of range or the file cannot be written.
@@ -66,12 +66,12 @@ pub fn find_words(dir: &Path, prefix: &[u8]) -> Result<WordLocations, ChaosError
     Ok(words)
 }
 
-/// The file and offset of each occurrence, by word.
+/// Maps each word to the file and byte offset of each of its occurrences.
 pub type WordLocations = BTreeMap<String, Vec<(PathBuf, u64)>>;
 
 const MAX_WORD_BYTES: usize = 64;
 
-/// Overwrites `bytes` bytes at `offset` with random data.
+/// Overwrites `bytes` bytes at `byte_offset` with random data.
 ///
 /// # Errors
 /// Fails if the file cannot be written.

@@ -33,7 +33,7 @@ impl SmallDisk {
         file.set_len(mebibytes << 20).context(image.display())?;
         let (image, mount_point) =
             (image.to_string_lossy().into_owned(), mount.to_string_lossy().into_owned());
-        // Reserve no blocks for root, because these tests run as root.
+        // Reserve no blocks for root, because the nodes run as root and could still write to a full disk.
         run("mkfs.ext4", &["-q", "-F", "-m", "0", &image])?;
         let device = run("losetup", &["--find", "--show", &image])
             .map_err(|error| ChaosError::Skip(format!("no loop device: {error}")))?;

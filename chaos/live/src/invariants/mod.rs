@@ -32,7 +32,7 @@ pub struct Evidence {
     pub final_state: FinalState,
     /// Whether publish errors are acceptable. Set by scenarios that make all storage unavailable.
     pub errors_allowed: bool,
-    /// One entry for each incarnation that ended because its disks were lost.
+    /// The tolerated data loss of each region incarnation that ended because its disks were lost.
     pub accepted_losses: Vec<AcceptedLoss>,
 }
 

@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 
 /// Prefix of all namespace names, used to find the leftovers of an interrupted run.
 pub const NAMESPACE_PREFIX: &str = "mlive-";
-/// The clients' host number in each region's network.
+/// The last octet of the clients' IP address in each region's network.
 pub const CLIENT_HOST: u8 = 200;
 const FIRST_NODE_HOST: u8 = 10;
 

@@ -10,7 +10,7 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use crate::error::{ChaosError, Context as _};
 use crate::net::NetHost;
 
-/// Moves the current thread into the host's network namespace permanently.
+/// Moves the current thread into the network namespace of the simulated `host` permanently.
 ///
 /// # Errors
 /// Fails if the namespace does not exist or cannot be entered.

@@ -78,7 +78,7 @@ impl Namespaces {
 
 impl Drop for Namespaces {
     fn drop(&mut self) {
-        // The next run removes what cannot be removed now.
+        // Ignore errors, because the next run removes any namespaces that remain.
         let _ = Self::remove_leftovers();
     }
 }

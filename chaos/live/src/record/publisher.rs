@@ -16,7 +16,6 @@ use crate::record::{EntryKind, Recorder};
 /// The workload of one publisher.
 #[derive(Clone, Copy, Debug)]
 pub struct Load {
-    /// Events per second.
     pub rate: u32,
     /// Number of distinct keys.
     pub keys: u64,
@@ -121,7 +120,8 @@ impl PublishTask {
             *next += 1;
             self.recorder.record(EntryKind::Call { id: id.clone(), key: key.clone() });
             let value = event_value(&id, self.load.padding);
-            // `send` blocks while the publisher's buffer is full, and must not delay `stop` forever.
+            // Use a timeout, because `send` blocks while the publisher's buffer is full and would delay `stop`
+            // forever.
             let sent = timeout(self.load.timeout, publisher.send(Event::new(value).with_key(key))).await;
             match sent {
                 Ok(Ok(delivery)) => {

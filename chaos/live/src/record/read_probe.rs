@@ -13,7 +13,8 @@ use crate::error::{ChaosError, Context as _};
 use crate::record::{EntryKind, Recorder, lane_name};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(400);
-/// Kept short, so that a node resuming from a pause finds a request that is newer than the writes made in the meantime.
+/// Short, so that probes keep being sent to a paused node. When it resumes, it then answers one that is newer than the
+/// writes it missed.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A background task that sends linearizable reads to one node.

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 /// Prefix of the ID under which a corrupt event is recorded.
 const CORRUPT_ID_PREFIX: &str = "garbled";
-/// The fixed padding that raw publishers use.
+/// The fixed event padding that `RawClient` publishes, bypassing the SDK.
 pub(crate) const RAW_PADDING: &str = "raw";
 
 /// Returns the value for event `id`, with `bytes` bytes of padding.

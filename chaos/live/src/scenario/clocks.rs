@@ -21,7 +21,7 @@ const FREQUENT_RETENTION: &[(&str, &str)] = &[("retention_check_every", "200ms")
 const RETENTION_WAIT: Duration = Duration::from_millis(1500);
 /// Message that a node logs when a retention check finds that its clock has jumped.
 const CLOCK_JUMP_LOG: &str = "the clock jumped forward";
-/// Generous, to allow for a busy machine.
+/// Timeout for each wait in these scenarios, long enough for a busy machine.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Steps each node's clock in turn, with occasional restarts.

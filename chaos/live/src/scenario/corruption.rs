@@ -62,7 +62,7 @@ impl Harness {
         }
     }
 
-    /// Waits for `more` acks in `us` and for those events to be applied. Returns the time at which they were
+    /// Waits for `ack_count` more acks in `us` and for those events to be applied. Returns the time at which they were
     /// acknowledged.
     pub(super) fn wait_applied(&self, more: u64) -> Result<Duration, ChaosError> {
         self.wait_region_acks("us", more, Duration::from_secs(60))?;
@@ -71,8 +71,8 @@ impl Harness {
         Ok(acked_at)
     }
 
-    /// Returns the `us` events acknowledged earlier than `before` that occur exactly once in the node's volume, sorted
-    /// by file and offset.
+    /// Returns the `us` events acknowledged before `acked_before` that occur exactly once in the node's volume, sorted
+    /// by file and byte offset.
     pub(super) fn locate_events(
         &self,
         index: usize,

@@ -33,7 +33,7 @@ pub fn run(options: RunOptions) -> ScenarioResult {
                 _ => return Err(ChaosError::tool("the region has three nodes")),
             };
             block_volume_sync(harness, a)?;
-            // These events are acknowledged without A.
+            // The other two nodes acknowledge these events, because the syncs of `crashed_node` are blocked.
             harness.wait_region_acks("us", 60, Duration::from_secs(30))?;
             harness.sleep_random(600);
             harness.cluster.node_mut(b).signal(Signal::STOP);

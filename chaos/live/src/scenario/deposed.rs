@@ -17,7 +17,8 @@ use crate::scenario::quorum::{US, three_node_spec};
 use crate::scenario::raw::RawClient;
 use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
-/// Frames sent to each partition on the isolated leader, more than the others write in the meantime.
+/// Number of frames sent to each partition on the isolated leader. It exceeds what the new leaders write in the
+/// meantime.
 const STALE_FRAMES: u64 = 300;
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(40);
 const IN_FLIGHT_WAIT: Duration = Duration::from_millis(300);

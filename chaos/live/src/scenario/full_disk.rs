@@ -20,7 +20,8 @@ const FREE_BYTES_AFTER_FILL: u64 = 8 << 20;
 const MIN_FREE_BYTES: u64 = 200 << 20;
 const FILL_TIMEOUT: Duration = Duration::from_secs(120);
 const FULL_DURATION: Duration = Duration::from_secs(5);
-/// One more than the replication factor, so that a move to the full node can be attempted.
+/// Nodes in the region: one more than the replication factor, so that moving a replica to the full node can be
+/// attempted.
 const NODES: u8 = 4;
 
 /// Fills the disk of a single-node region.

@@ -123,7 +123,7 @@ impl Harness {
         self.recorder.record(EntryKind::Fault { what: message, counts });
     }
 
-    /// Waits for `more` further acks, over all regions.
+    /// Waits for `ack_count` further acks, over all regions.
     ///
     /// # Errors
     /// Fails after one minute.
@@ -147,7 +147,7 @@ impl Harness {
         self.recorder.count(|kind| matches!(kind, EntryKind::Ack { id, .. } if id.starts_with(&prefix)))
     }
 
-    /// Waits for `more` further acks of the region's SDK publisher.
+    /// Waits for `ack_count` further acks of the region's SDK publisher.
     ///
     /// # Errors
     /// Fails on timeout.
@@ -215,7 +215,7 @@ impl Harness {
         let work = async move {
             let settings = StreamSettings { partitions: 1, ..StreamSettings::default() };
             if let Ok(client) = crate::cluster::client(endpoints, Duration::from_secs(30)) {
-                // The result does not matter.
+                // Ignore the result, because the request only serves to make the catalog write.
                 let _ = client.admin().create_stream(&name, settings).await;
             }
         };

@@ -29,8 +29,8 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             let others = harness.other_nodes(survivor);
             harness.cluster.node(survivor).power_fs()?.ignore_syncs(VOLUME_FILES);
             harness.wait_region_acks("us", 60, Duration::from_secs(30))?;
-            // Let the other replicas get everything that this node helped to acknowledge. Losing it on a majority is a
-            // different fault.
+            // Isolate the node and wait, so that the other replicas get every event it helped to acknowledge. Losing
+            // events on a majority is a different fault.
             harness.cluster.isolate(survivor)?;
             harness.log_step(format!("the disk of {} lies; it is cut off", harness.node_name(survivor)));
             let isolated_at = harness.recorder.elapsed();

@@ -15,7 +15,7 @@ pub fn run(options: RunOptions) -> ScenarioResult {
             let number = harness.cluster.node(victim).location().0;
             harness.cluster.relay.update_region(number, |profile| profile.up = false);
             harness.log_step(format!("{region} is cut off"));
-            // No other region has these events when this one goes down.
+            // Publish while partitioned, so that no other region has these events when the victim goes down.
             harness.wait_region_acks(&region, 200, Duration::from_secs(20))?;
             harness.cluster.kill(&[victim])?;
             harness.log_fault(format!("{region} is lost"));

@@ -15,7 +15,7 @@ use crate::scenario::corruption::{EventOnDisk, uncompressed_load};
 use crate::scenario::quorum::three_node_spec;
 use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
-/// Large enough for the range to include round headers.
+/// Upper limit of the corrupted range, large enough to hit the headers of write rounds as well as events.
 const MAX_CORRUPT_BYTES: usize = 96 << 10;
 const MIN_CORRUPT_BYTES: usize = 512;
 /// Minimum number of intact events after the damage.
@@ -65,7 +65,7 @@ pub fn run(options: RunOptions) -> ScenarioResult {
     })
 }
 
-/// Checks that the node's lanes still cover the ranges in `before`.
+/// Checks that the node's lanes still cover the ranges in `extents_before`.
 fn check_not_truncated(
     harness: &Harness,
     victim: usize,

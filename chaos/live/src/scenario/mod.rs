@@ -46,12 +46,12 @@ use crate::invariants::Verdict;
 pub struct RunOptions {
     /// Seed of all random choices.
     pub seed: u64,
-    /// Runs fewer rounds, as the regular test suite does.
+    /// Whether to repeat each fault fewer times, as the regular test suite does.
     pub short: bool,
 }
 
 impl RunOptions {
-    /// Returns the number of rounds for this run.
+    /// Returns how often to repeat the fault: `short` times in a short run, otherwise `full`.
     fn rounds(self, full: u32, short: u32) -> u32 {
         if self.short { short } else { full }
     }

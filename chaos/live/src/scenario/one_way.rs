@@ -13,7 +13,7 @@ const PARTITION_DURATION: Duration = Duration::from_secs(10);
 const SHORT_PARTITION_DURATION: Duration = Duration::from_secs(6);
 /// Time for detection, an election and a retry, with a margin for slow machines.
 const MAX_STALL: Duration = Duration::from_secs(5);
-/// Epochs that one partition and its healing may cost a shard. More indicates an election storm.
+/// Maximum rise of a shard's epoch over one network partition and its healing. More indicates an election storm.
 const MAX_EPOCH_INCREASE: u32 = 4;
 
 pub fn run(options: RunOptions) -> ScenarioResult {

@@ -50,7 +50,7 @@ impl Harness {
         for index in indices {
             self.cluster.node_mut(*index).signal(rustix::process::Signal::KILL);
         }
-        // Wait until their threads have stopped, so that none sees an abandoned sync succeed.
+        // Wait until the killed processes' threads have stopped, so that none sees an abandoned sync succeed.
         std::thread::sleep(KILL_GRACE);
         for index in indices {
             self.cluster.node(*index).power_fs()?.begin_power_loss();
@@ -61,9 +61,9 @@ impl Harness {
         Ok(())
     }
 
-    /// Kills the node while it is blocked in a volume sync, with a round written but not synced.
+    /// Kills the node while it is blocked in a volume sync, so that its last write is not durable.
     pub(super) fn kill_during_volume_sync(&mut self, index: usize) -> Result<(), ChaosError> {
-        // Slow the disk down first, so that writes accumulate into a large round.
+        // Slow the disk down first, so that events accumulate into one large write.
         self.cluster.node(index).power_fs()?.slow_syncs(Some((VOLUME_FILES, SLOW_SYNC_DELAY)));
         std::thread::sleep(2 * SLOW_SYNC_DELAY);
         self.cluster.node(index).power_fs()?.slow_syncs(None);
@@ -120,7 +120,7 @@ fn after_acks_with(options: RunOptions, plan: ClusterSpec) -> ScenarioResult {
     })
 }
 
-/// Fault 7: one node loses power during a sync, which tears its last round.
+/// Fault 7: one node loses power during a sync, which leaves its last write partly on disk.
 pub fn torn_tail(options: RunOptions) -> ScenarioResult {
     let load = Load { padding: 3000, ..Load::default() };
     Harness::run(options, plan(), load, |harness| {

@@ -56,7 +56,8 @@ impl Harness {
         let deadline = Instant::now() + timeout;
         loop {
             let now = self.recorder.elapsed();
-            // Wait two windows, so that an ack in flight at the time of the fault does not count as recovery.
+            // Wait twice `RECENT_ACK_WINDOW`, so that an ack in flight at the time of the fault does not count as
+            // recovery.
             if now > since + 2 * RECENT_ACK_WINDOW {
                 let entries = self.recorder.entries()?;
                 // Every lane has a recent ack, which therefore came after the fault.

@@ -16,7 +16,7 @@ use crate::record::Load;
 use crate::scenario::quorum::US;
 use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
-/// One more than the replication factor.
+/// Nodes in the region: one more than the replication factor.
 const NODES: u8 = 4;
 /// The default number of replicas per shard.
 const MIN_REPLICAS: u32 = 3;

@@ -36,7 +36,7 @@ const REJECTION_TIMEOUT: Duration = Duration::from_secs(40);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const SEND_INTERVAL: Duration = Duration::from_millis(300);
 
-/// The loss of two disks.
+/// The permanent loss of two nodes' disks in one region.
 struct DiskLoss {
     /// Indexes of the affected nodes.
     nodes: Vec<usize>,
@@ -51,7 +51,7 @@ fn plan(spares: u8) -> ClusterSpec {
     ClusterSpec { nodes_per_region: vec![3, 1], spares, ..ClusterSpec::default() }
 }
 
-/// Variant a: restores under load, then repeats it in the next incarnation.
+/// Loses two disks and restores the region under load, then repeats this in the next incarnation.
 pub fn under_load(options: RunOptions) -> ScenarioResult {
     Harness::run(options, plan(ROUNDS * LOST_DISKS as u8), Load::default(), |harness| {
         let mut lost_nodes = Vec::new();
@@ -80,14 +80,14 @@ pub fn under_load(options: RunOptions) -> ScenarioResult {
     })
 }
 
-/// Variant b: the disks are lost while the WAN is down.
+/// Loses two disks while the WAN is down, so the restore must wait until the catalog is reachable.
 pub fn without_wan(options: RunOptions) -> ScenarioResult {
     Harness::run(options, plan(LOST_DISKS as u8), Load::default(), |harness| {
         let mut nodes = harness.cluster.nodes_of(US);
         nodes.shuffle(&mut harness.rng);
         harness.cluster.relay.update_all(|profile| profile.up = false);
         harness.log_fault("the WAN is down");
-        // No other region has these events.
+        // Publish while the WAN is down, so that no other region has these events.
         harness.wait_region_acks("us", 200, Duration::from_secs(20))?;
         let loss = lose_disks(harness, nodes.split_off(nodes.len() - LOST_DISKS))?;
         let acks = harness.region_acks("us");

@@ -18,7 +18,7 @@ use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
 /// Path patterns of the syncs during which the node crashes, in turn. `None` is a random point.
 const CRASH_POINTS: [Option<&str>; 4] = [Some("index/"), Some("volume/stock-"), Some(VOLUME_FILES), None];
-/// Storage settings that settle a file as soon as any of its data is deleted.
+/// Storage settings that make a node settle (compact) a file as soon as any of its data is deleted.
 const IMMEDIATE_SETTLING: &[(&str, &str)] =
     &[("retention_check_every", "200ms"), ("dropped_leaves_within", "0s")];
 /// The stream that retention trims to `RETENTION_BYTES` per lane. It shares files with the main stream.
@@ -26,7 +26,7 @@ const TRIMMED_STREAM: &str = "short";
 const RETENTION_BYTES: u64 = 20 << 10;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Shorter than a slow sync, so that the syncs after settling are not missed.
+/// Shorter than a slow sync, so that the syncs that follow settling (compacting) a file are not missed.
 const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 pub fn run(options: RunOptions) -> ScenarioResult {
@@ -84,7 +84,7 @@ pub fn run(options: RunOptions) -> ScenarioResult {
     })
 }
 
-/// Waits until a newly started node has settled a file.
+/// Waits until a newly started node has settled (compacted) a volume file.
 fn wait_settled(harness: &Harness, index: usize) -> Result<(), ChaosError> {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     while harness.cluster.metric(index, "meridian_settled_files_total", "").is_none_or(|files| files < 1.0) {

@@ -7,7 +7,7 @@ use crate::error::ChaosError;
 use crate::record::Load;
 use crate::scenario::{Harness, RunOptions, ScenarioResult};
 
-/// Stands in for an outage of an hour.
+/// Length of the WAN outage, scaled down from an hour.
 const OUTAGE_DURATION: Duration = Duration::from_secs(90);
 const SHORT_OUTAGE_DURATION: Duration = Duration::from_secs(10);
 

@@ -11,11 +11,11 @@ pub struct LinkProfile {
     pub jitter: Duration,
     /// Fraction of packets that are dropped, from 0 to 1.
     pub loss: f64,
-    /// Bits per second, or `None` for unlimited.
+    /// Bandwidth limit, or `None` for unlimited.
     pub bandwidth: Option<u64>,
     /// A packet is dropped if it would have to queue for longer than this.
     pub max_queue_delay: Duration,
-    /// Larger packets are dropped, so that a connection stays up without making progress.
+    /// If set, larger packets are dropped, so that a connection stays up without making progress.
     pub max_packet_bytes: Option<usize>,
     /// If false, all packets are dropped.
     pub up: bool,

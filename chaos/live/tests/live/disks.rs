@@ -12,8 +12,8 @@ use meridian_chaos_live::{HostLock, or_skip, print_line};
 const O_DIRECT: i32 = 0o40000;
 const O_DSYNC: i32 = 0o10000;
 
-/// Mounts a power-loss file system. Destructured bindings drop in reverse order, so it is unmounted before its
-/// directory is removed.
+/// Mounts a power-loss file system. Callers destructure the tuple, whose bindings drop in reverse order, so the file
+/// system is unmounted before its directory is removed.
 fn mount_power_fs(test: &str) -> Option<(HostLock, tempfile::TempDir, PowerFs)> {
     let lock = or_skip(test, HostLock::acquire())?;
     let dir = tempfile::tempdir().unwrap();

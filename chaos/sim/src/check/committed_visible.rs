@@ -5,7 +5,7 @@ use meridian_types::NodeId;
 
 use super::reference::ReferenceLog;
 
-/// Checks frames that `node` sends to a mirror or consumer.
+/// Checks that the frames which `node` sends to a mirror or consumer are committed.
 pub fn check_sent(
     reference: &ReferenceLog,
     node: NodeId,
@@ -13,7 +13,7 @@ pub fn check_sent(
     frames: &[Frame],
 ) -> Result<(), String> {
     for frame in frames {
-        // Deleted frames are sent as a checkpoint, which carries the chain hash of the last one.
+        // Deleted frames are sent as one checkpoint frame, which carries the chain hash of the last deleted frame.
         let (shard, seq) = (frame.header.shard_id(), frame.header.last_seq());
         match reference.chain(shard, seq) {
             Some(chain) if chain == frame.header.chain => {}

@@ -16,7 +16,7 @@ pub struct ContiguityChecker {
 }
 
 impl ContiguityChecker {
-    /// Checks a frame that any replica appends after `previous`.
+    /// Checks that an appended frame follows `previous` in both seq and chain hash.
     pub fn check_append(node: NodeId, previous: Option<&Frame>, frame: &Frame) -> Result<(), String> {
         let (last, chain) =
             previous.map_or((Seq::ZERO, Chain::GENESIS), |frame| (frame.header.seq, frame.header.chain));
@@ -53,8 +53,8 @@ impl ContiguityChecker {
             return Ok(());
         }
         let (id, epoch, first) = (view.producer_id(), view.producer_epoch(), view.base_sequence());
-        // In a later incarnation a producer continues its earlier sequence. `incarnations.rs` checks across
-        // incarnations.
+        // After a region restore, a producer continues its old sequence, so any first sequence is accepted.
+        // `incarnations.rs` checks for duplicates across incarnations.
         let first_sequence = if lane.origin.incarnation.0 > 1 { first } else { 0 };
         let expected = self.producers.entry((lane, id)).or_insert((epoch, first_sequence));
         if epoch < expected.0 {

@@ -18,7 +18,7 @@ impl Cursors {
         self.positions.get(&(consumer, lane)).copied().unwrap_or_default()
     }
 
-    /// Advances a consumer after a node reported that it has no events before `next`.
+    /// Moves a consumer's cursor to `next_offset`, after a node reported that earlier events were deleted.
     pub fn skip_gap(&mut self, consumer: usize, lane: Lane, next: Offset) {
         self.positions.insert((consumer, lane), next);
     }
@@ -34,7 +34,7 @@ impl Cursors {
         let next = self.positions.entry((consumer, lane)).or_default();
         for frame in frames {
             let header = &frame.header;
-            // Consumers stop at batch boundaries, but a gap reported by another node may end inside a batch.
+            // The cursor may lie inside a batch, because a gap reported by another node may end there.
             if header.lane() != lane || !(header.base_offset..header.next_offset()).contains(&*next) {
                 return Err(format!(
                     "consumer {consumer} requested {lane} from {next}, but received {} of {}",

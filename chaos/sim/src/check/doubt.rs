@@ -14,9 +14,9 @@ use super::stored::StoredLog;
 pub struct RecoveredState<'a> {
     pub frames: &'a [Frame],
     pub promised: LeaderEpoch,
-    /// First seq from which the replica reports its log as in doubt.
+    /// First seq from which the replica reports that frames may be missing.
     pub doubt_from: Option<Seq>,
-    /// Whether the replica reports that it has lost its promise.
+    /// Whether the replica reports that it no longer knows which leader epoch it promised.
     pub promise_unknown: bool,
     pub applied: Seq,
 }
@@ -64,7 +64,8 @@ pub fn check_recovery(
     fail("what it is sure of is not what was synced")
 }
 
-/// Checks an origin replica when the end of its doubt is synced: it must have every committed frame that it had before.
+/// Checks that an origin replica which declares its log repaired has every committed frame that it had before the
+/// damage.
 pub fn check_resolved(
     node: NodeId,
     shard: ShardId,

@@ -20,7 +20,8 @@ pub struct DurableAck {
 }
 
 impl DurableAck {
-    /// Checks that the frame with this chain hash, and therefore every earlier frame, is synced at a majority of `set`.
+    /// Checks that the frame with this chain hash, and therefore every earlier frame, is synced at a majority of
+    /// `replica_set`.
     pub fn check_majority<'a>(
         status: &str,
         shard: ShardId,
@@ -44,7 +45,7 @@ impl DurableAck {
     }
 
     /// Checks that a frame which the leader counts as flushed at `node` is on that node's disk (fault 32). A node that
-    /// has since promised a later epoch may have truncated it.
+    /// has since promised a later epoch is exempt, because it may have truncated the frame.
     pub fn check_flushed(
         leader: NodeId,
         (shard, epoch): (ShardId, LeaderEpoch),
@@ -62,8 +63,8 @@ impl DurableAck {
         ))
     }
 
-    /// Checks that a leader commits only up to a frame of its own epoch. A later leader may lack frames of earlier
-    /// epochs even if a majority flushed them (Ongaro and Ousterhout 2014, figure 8).
+    /// Checks that a leader commits only up to a frame of its own epoch, because a later leader may lack frames of
+    /// earlier epochs even if a majority flushed them (Ongaro and Ousterhout 2014, figure 8).
     pub fn check_commit_epoch(node: NodeId, epoch: LeaderEpoch, last: &Frame) -> Result<(), String> {
         let header = &last.header;
         if header.log_epoch == epoch.in_origin() {
@@ -82,7 +83,8 @@ impl DurableAck {
     pub fn check_append(reference: &ReferenceLog, node: NodeId, frame: &Frame) -> Result<(), String> {
         let header = &frame.header;
         let shard = header.shard_id();
-        // A deposed leader may keep appending until it finds out. None of those frames will commit.
+        // A deposed leader may keep appending until it learns of its successor. That is allowed, because those frames
+        // never commit.
         let committed_in = reference.commit_epoch(shard, header.seq);
         if committed_in.is_none_or(|epoch| epoch.in_origin() >= header.log_epoch) {
             return Ok(());

@@ -9,14 +9,14 @@ use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId};
 /// Identifies a mark by source node, process, shard and mirror region.
 type MarkKey = (NodeId, u64, ShardId, usize);
 
-/// Tracks the newest durable mark that each source process has received.
+/// Tracks, for each mirror source, the newest report of how far another region has durably stored a shard.
 #[derive(Debug, Default)]
 pub struct DurableMarks {
     newest: BTreeMap<MarkKey, ((u32, LeaderEpoch), Seq)>,
 }
 
 impl DurableMarks {
-    /// Records that a source received `mark`, and checks that `reported` is the newest mark so far.
+    /// Records that a source received `mark`, and checks that `reported_mark` is the newest mark so far.
     pub fn check_mark(
         &mut self,
         key: MarkKey,

@@ -6,11 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use meridian_coordination::queue::jobs::EventPosition;
 use meridian_types::{Cursor, Lane, Offset};
 
-/// Tracks handled events and acknowledged commits.
+/// Tracks the events that consumers have handled and the offset commits that were acknowledged.
 #[derive(Debug, Default)]
 pub struct HandledEvents {
     events: BTreeSet<EventPosition>,
-    /// Highest acknowledged commit of each lane.
+    /// Highest acknowledged committed offset of each lane.
     acknowledged: BTreeMap<Lane, Offset>,
 }
 
@@ -43,7 +43,8 @@ impl HandledEvents {
         }
     }
 
-    /// Checks the group's cursor as stored in the log.
+    /// Checks that a group's stored cursor neither passes an unhandled event nor falls behind an acknowledged offset
+    /// commit.
     pub fn check_stored_cursor(&self, cursor: &Cursor) -> Result<(), String> {
         self.check_handled_before(cursor, |_| false)
             .map_err(|reason| format!("{reason}, which is committed"))?;

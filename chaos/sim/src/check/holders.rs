@@ -26,7 +26,7 @@ pub struct Holders {
 }
 
 impl Holders {
-    /// Records a granted lease and checks that it overlaps no other.
+    /// Records a granted lease and checks that no unexpired lease covers the same event or ordering key.
     pub fn check_lease(&mut self, new: Lease) -> Result<(), String> {
         let conflicts = |old: &&Lease| {
             old.expires_at > new.granted_at
@@ -46,13 +46,13 @@ impl Holders {
         }
     }
 
-    /// Removes a lease that its worker has settled.
+    /// Removes a lease after its worker has reported the event's outcome.
     pub fn end_lease(&mut self, position: EventPosition, number: u64) {
         self.leases.retain(|leased, lease| (*leased, lease.number) != (position, number));
     }
 
-    /// Forgets leases granted up to `jump_time`, when the clock jumped forward. A new coordinator cannot know how long
-    /// they last.
+    /// Forgets leases granted before the clock jumped forward at `jump_time_ms`, because a new coordinator cannot know
+    /// how long they last.
     pub fn forget_leases_before(&mut self, jump_time: u64) {
         self.leases.retain(|_, lease| lease.granted_at > jump_time);
     }
@@ -76,7 +76,7 @@ impl Holders {
         }
     }
 
-    /// Checks that an accepted commit comes from the partition's current owner.
+    /// Checks that an accepted offset commit comes from the partition's current owner.
     pub fn check_commit(&self, member: &Arc<str>, partition: Partition, epoch: u64) -> Result<(), String> {
         match self.owners.get(&partition) {
             Some(owner) if *owner == (epoch, member.clone()) => Ok(()),

@@ -52,8 +52,8 @@ pub fn check_no_duplicates(reference: &ReferenceLog, logs: &[(ShardId, Seq, Seq)
     Ok(())
 }
 
-/// Checks a producer that restarts its sequence after being rejected as unknown. Its batch must not be among the frames
-/// reported to the new incarnation, or resending it would create a duplicate.
+/// Checks a producer that restarts its sequence after being rejected as unknown. Its batch must not be in the old log
+/// up to `reported_seq`, or resending the batch would create a duplicate.
 pub fn check_unknown_producer(
     reference: &ReferenceLog,
     shard: ShardId,

@@ -1,6 +1,6 @@
 //! Checks liveness: once faults stop, every shard has a leader, publishing works, and replicas and mirrors converge.
 
-/// Fails if any problems remain at the recovery deadline. `waited` is in µs.
+/// Fails if any problems remain at the recovery deadline.
 pub fn check_recovered(problems: &[String], waited: u64) -> Result<(), String> {
     if problems.is_empty() {
         return Ok(());

@@ -7,8 +7,8 @@
 use meridian_shard::Marks;
 use meridian_types::{NodeId, Seq, ShardId};
 
-/// Checks a replica's marks across one step. `stored` is how far the disk has actually synced the log, and `indexed` is
-/// the index's applied mark.
+/// Checks the order of a replica's marks before and after it handles one input. `stored_seq` is how far the disk has
+/// synced the log, and `indexed_seq` is how far the index has applied it.
 pub fn check_step(
     node: NodeId,
     shard: ShardId,

@@ -40,7 +40,7 @@ pub enum Invariant {
     OnlyCommittedVisible,
     /// Invariant 5: the committed log has no gaps and no duplicate batches.
     NoGapOrDuplicate,
-    /// Invariant 6, as far as the cores handle cursors: consumers receive each event once and in order.
+    /// Invariant 6: consumers receive each event once and in order. Only the cores' cursor handling is checked.
     NoCursorAhead,
     /// Invariant 7: the HLC increases within a shard.
     MonotonicHlc,
@@ -48,31 +48,33 @@ pub enum Invariant {
     OneHolder,
     /// Invariant 9: a group or queue skips no event.
     NoEventLost,
-    /// Invariant 9: a group's cursor never passes an unhandled event and never falls behind an acknowledged commit.
+    /// Invariant 9: a consumer group's cursor never passes an unhandled event, and never falls behind an acknowledged
+    /// offset commit.
     CommittedWasHandled,
     /// Invariant 9: a completed event is not redelivered, and a failed event is dead-lettered once.
     SettledOnce,
-    /// A read misses nothing that was acknowledged before it.
+    /// A linearizable read sees every publish that was acknowledged before the read started.
     LinearizableReads,
     /// A recovered log matches the last state written to disk.
     RecoveryMatchesDisk,
-    /// A replica's marks keep their required order.
+    /// A replica's marks (applied, committed, flushed and appended seq) keep their required order.
     MarksInOrder,
-    /// A promise is synced before it is sent, and is never broken.
+    /// A replica syncs its promise to reject older leader epochs before sending it, and never breaks it.
     PromisesHold,
-    /// A log that may have lost frames to damage stays in doubt until it is repaired.
+    /// A log that may have lost frames to disk damage stays marked as possibly incomplete (in doubt) until it is
+    /// repaired.
     DoubtUntilRepaired,
     /// Retained events stay readable, and checkpoints describe deleted frames correctly.
     Retention,
-    /// Each replica's rows match its log.
+    /// Each replica's key-value rows match the writes in its log.
     RowsMatchLog,
     /// Frames that a surviving node applied in a past incarnation are never lost.
     SurvivorDataRetained,
-    /// No shard is faulted unless a disk was damaged.
+    /// No shard enters the faulted state unless a disk was damaged.
     NoFault,
     /// The cluster recovers once faults stop.
     Liveness,
-    /// The cores' own assertions hold.
+    /// No assertion or internal error fires in the production state machines.
     CoreAssertions,
 }
 
@@ -113,7 +115,7 @@ pub struct Violation {
     pub message: String,
 }
 
-/// All checkers of a history.
+/// The invariant checkers of one simulation run, and the first violation that they found.
 #[derive(Default)]
 pub(crate) struct Checkers {
     pub reference: reference::ReferenceLog,

@@ -12,7 +12,7 @@ pub struct MonotonicHlc {
 }
 
 impl MonotonicHlc {
-    /// Checks a frame that a leader appends after `previous`.
+    /// Checks that an appended frame has a later HLC than `previous`.
     pub fn check_append(previous: Option<&Frame>, frame: &Frame) -> Result<(), String> {
         let (header, last) = (&frame.header, previous.map_or(Hlc::ZERO, |frame| frame.header.hlc));
         if header.hlc > last {
@@ -26,7 +26,7 @@ impl MonotonicHlc {
         ))
     }
 
-    /// Checks and records the next committed frame.
+    /// Checks that a committed frame has a later HLC than its predecessor, and records that HLC.
     pub fn check_commit(&mut self, frame: &Frame) -> Result<(), String> {
         let header = &frame.header;
         let last = self.last.entry(header.shard_id()).or_default();

@@ -12,7 +12,7 @@ pub struct OneWriter {
 }
 
 impl OneWriter {
-    /// Checks a frame that a leader created.
+    /// Checks that a new frame was written in its origin region, by the only leader of its epoch.
     pub fn check_write(
         &mut self,
         (node, boot): (NodeId, Boot),

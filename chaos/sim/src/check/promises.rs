@@ -6,7 +6,7 @@ use meridian_types::{LeaderEpoch, LogEnd, NodeId, ShardId};
 
 use super::stored::StoredLog;
 
-/// Checks a replica's response to a fence against its disk.
+/// Checks that the epoch and log end in a replica's fence response are synced on its disk.
 pub fn check_fence_response(
     node: NodeId,
     shard: ShardId,
@@ -29,7 +29,7 @@ pub fn check_fence_response(
     Ok(())
 }
 
-/// Checks that a replica does not act in an epoch below its promise.
+/// Checks that a replica does not act in a leader epoch below the one that it promised.
 pub fn check_epoch(
     node: NodeId,
     shard: ShardId,

@@ -2,7 +2,7 @@
 
 use meridian_types::{NodeId, Seq, ShardId};
 
-/// Checks a read that returned `committed`. `acknowledged` is the highest seq acknowledged before the read started.
+/// Checks that a read's `committed_seq` covers `acked_seq`, the highest seq acknowledged before the read started.
 pub fn check_read(node: NodeId, shard: ShardId, committed: Seq, acknowledged: Seq) -> Result<(), String> {
     if committed >= acknowledged {
         return Ok(());

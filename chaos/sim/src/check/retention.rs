@@ -22,8 +22,8 @@ struct Batch {
 #[derive(Debug, Default)]
 pub struct RetentionChecker {
     lanes: BTreeMap<Lane, Vec<Batch>>,
-    /// Highest retention start of each lane in any region. Earlier events may be missing anywhere, because a replica
-    /// may have copied from that region since.
+    /// First offset of each lane that every region still retains. Any replica may lack earlier events, because it may
+    /// have copied the lane from a region that deleted them.
     retained_from: BTreeMap<Lane, Offset>,
 }
 
@@ -41,8 +41,8 @@ impl RetentionChecker {
         }
     }
 
-    /// Computes what a node may delete when it applies retention to a lane that ends at `end`. `now` is the node's
-    /// clock.
+    /// Advances the lane's `retained_from` past the events that `policy` lets a node delete. `end` is the lane's end
+    /// offset and `now` is the node's clock.
     pub fn apply_policy(&mut self, lane: Lane, policy: &LaneRetention, end: Offset, now: Timestamp) {
         let (mut start, mut newer_bytes) = (end, 0);
         let batches = self.lanes.get(&lane).map(Vec::as_slice).unwrap_or_default();
@@ -71,7 +71,7 @@ impl RetentionChecker {
         self.lanes.iter().filter_map(|(lane, batches)| Some((*lane, batches.last()?.next)))
     }
 
-    /// Checks that retention allows `holder` to lack the events in `first..next`.
+    /// Checks that the missing events in `first..next` are ones that retention may have deleted.
     pub fn check_gap(&self, holder: &str, lane: Lane, first: Offset, next: Offset) -> Result<(), String> {
         let from = self.retained_from(lane);
         if next <= from {

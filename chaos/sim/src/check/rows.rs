@@ -24,8 +24,8 @@ impl RowChecker {
         }
     }
 
-    /// Checks the rows of a replica that has applied its log up to `through`. `has_dropped` means that it lacks some
-    /// deleted frames.
+    /// Checks a replica's key-value rows against the writes up to `applied_seq`. `has_dropped_frames` means that the
+    /// replica skipped deleted frames.
     pub fn check_rows(
         &self,
         holder: &str,

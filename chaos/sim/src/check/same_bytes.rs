@@ -33,7 +33,7 @@ pub fn check_commit(
     }
 }
 
-/// Checks that a replica's final log equals the committed log byte for byte up to `end`, except for deleted frames.
+/// Checks that a replica's final log equals the committed log byte for byte up to `end_seq`, except for deleted frames.
 pub fn check_full_log(
     (reference, retention): (&ReferenceLog, &RetentionChecker),
     node: NodeId,

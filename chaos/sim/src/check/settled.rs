@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use meridian_coordination::queue::jobs::EventPosition;
 
-/// The delivery history of one event. Steps are simulation steps.
+/// The delivery history of one queue event. Times are counted in simulation steps.
 #[derive(Debug, Default)]
 struct EventHistory {
     dead_letters: u32,

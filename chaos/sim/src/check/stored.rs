@@ -11,7 +11,7 @@ use super::reference::ReferenceLog;
 pub struct StoredLog {
     pub frames: Vec<Frame>,
     pub promised: LeaderEpoch,
-    /// Applied mark recorded in the volume.
+    /// Highest seq that the volume records as applied.
     pub applied: Seq,
     /// Seq from which the volume records that frames may be lost.
     pub doubt_from: Option<Seq>,
@@ -33,7 +33,7 @@ impl StoredLog {
             || self.before_damage.iter().any(|earlier| earlier.ever_had(seq, chain))
     }
 
-    /// The highest promise that was ever synced.
+    /// Returns the highest promised leader epoch that was ever synced, including before any disk damage.
     pub fn ever_promised(&self) -> LeaderEpoch {
         self.before_damage.iter().map(Self::ever_promised).fold(self.promised, LeaderEpoch::max)
     }
@@ -136,7 +136,8 @@ pub fn check_past_recovery(
     ))
 }
 
-/// Checks that a recovered log equals the synced log, with or without the round that was in flight.
+/// Checks that a recovered log equals the synced log, with or without the write round (one write and fsync) that was in
+/// flight at the crash.
 pub fn check_recovery(
     node: NodeId,
     shard: ShardId,

@@ -102,7 +102,7 @@ impl SimCluster {
         Some(node.catalog.region(region_id(node.region))?.origin())
     }
 
-    /// Schedules a progress report to the links for every mirror in the process.
+    /// Schedules each mirror in the process to report its progress to the cross-region links.
     pub(super) fn schedule_all_reports(&mut self, pid: ProcessId) {
         let shards: Vec<ShardId> =
             self.process(pid).map(|process| process.hosts.keys().copied().collect()).unwrap_or_default();

@@ -28,7 +28,7 @@ const REQUEST_TIMEOUT_US: u64 = 400_000;
 #[derive(Clone)]
 struct PendingBatch {
     number: u64,
-    /// Position among the client's batches.
+    /// Number of batches that the client created before this batch.
     index: u64,
     publish: Publish,
     /// ID of the attempt in flight, if any.
@@ -45,7 +45,7 @@ struct Client {
     next_sequence: i32,
     batch_count: u64,
     pending: VecDeque<PendingBatch>,
-    /// Arrival time of the client's last request, which keeps its requests in order.
+    /// Arrival time of the client's last request. Later requests never arrive earlier, so they stay in order.
     last_arrival: u64,
     retrying: bool,
     /// Number of consecutive out-of-sequence or expired-producer rejections.
@@ -132,7 +132,7 @@ impl SimCluster {
         self.clients.last_batch_number += 1;
         let number = self.clients.last_batch_number;
         let client = &mut self.clients.producers[client_index];
-        // Like a Kafka client, limit how far a batch may run ahead of the oldest unacknowledged one.
+        // Like a Kafka client, limit how far a new batch may run ahead of the oldest unacknowledged batch.
         let oldest = client.pending.front().map_or(client.batch_count, |batch| batch.index);
         if client.batch_count - oldest >= self.swarm.max_in_flight as u64 {
             return None;
@@ -241,7 +241,7 @@ impl SimCluster {
         let Some(process) = self.process(pid) else { return };
         let full = process.volume.is_full();
         if full {
-            // Like the gateway, reject before assigning an offset. The client retries.
+            // Like the gateway, reject the publish before assigning an offset, so that the client retries.
             self.coverage.hit("operation: refused, the disk is full");
         }
         if full || !recovered || !self.process(pid).is_some_and(|process| process.hosts.contains_key(&shard))
@@ -423,7 +423,7 @@ impl SimCluster {
             frames.extend(all.filter(|frame| frame.header.base_offset >= from).cloned());
             end = frames.last().map_or(end, |frame| frame.header.next_offset());
         }
-        // Like a production read, stop at a gap left by deleted events. The next read reports it.
+        // Like a production read, stop at a gap left by deleted events. The next read reports the gap.
         let gap =
             frames.windows(2).position(|pair| pair[0].header.next_offset() != pair[1].header.base_offset);
         frames.truncate(gap.map_or(frames.len(), |pid| pid + 1));
@@ -482,7 +482,7 @@ impl SimCluster {
     }
 }
 
-/// Builds a batch whose contents derive from `number`.
+/// Builds a batch whose contents derive from `batch_id`.
 fn build_batch(number: u64, producer: Option<Producer>, events: u32, bytes: usize) -> Bytes {
     let mut builder = BatchBuilder::new(Codec::None);
     if let Some(producer) = producer {

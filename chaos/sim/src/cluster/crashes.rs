@@ -20,7 +20,7 @@ impl SimCluster {
         self.crash_for(id, power_loss, downtime);
     }
 
-    /// Like `crash`, but restarts the node after `downtime` µs.
+    /// Like `crash`, but restarts the node after `downtime_us`.
     pub(super) fn crash_for(&mut self, id: NodeId, power_loss: bool, downtime: u64) {
         let crash_mid_round = self.rng.random_bool(0.5);
         let ops = self.rng.random_range(1..4);
@@ -37,7 +37,7 @@ impl SimCluster {
             node.in_flight.entry(entry.shard()).or_default().apply(entry, &self.checkers.reference);
         }
         if crash_mid_round && !round.is_empty() && !node.disk.crashed() {
-            // Crash during the write or the sync.
+            // Crash during the write or the fsync of the pending entries.
             node.disk.crash_at(node.disk.ops() + ops);
             let _ = process.volume.write_round(&round);
             self.coverage.hit("fault: crash in the middle of a round");
@@ -61,7 +61,8 @@ impl SimCluster {
         self.schedule_after(downtime, Event::Start(id));
     }
 
-    /// Moves a starting node to the placement group of its region's origin, according to its own catalog.
+    /// Moves a starting node to the placement group of its region's current incarnation, as listed in the node's copy
+    /// of the catalog.
     fn join_current_group(&mut self, id: NodeId) {
         let Some(origin) = self.catalog_origin(id) else { return };
         let Some(group) = self.groups.iter().position(|group| group.origin == origin) else { return };

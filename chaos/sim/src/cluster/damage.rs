@@ -16,17 +16,17 @@ use rand::RngExt as _;
 use super::{Event, ProcessId, SimCluster};
 use crate::node::Node;
 
-/// The location and header of a round on disk.
+/// The location and header of a write round (one write and fsync) on disk.
 struct RoundLocation {
     file: u64,
     offset: u64,
     header: RoundHeader,
 }
 
-/// Flips bits on a disk in `region`, usually after crashing its process. Returns false if no disk could be damaged.
+/// Flips bits on a node's disk in `region`, usually after crashing the node. Returns false if no disk could be damaged.
 pub(super) fn flip_bits(cluster: &mut SimCluster, region: usize) -> bool {
     clear_repaired_nodes(cluster);
-    // After a region loss, another region may hold the only replica. Damaging it would be a double fault.
+    // Inject no damage after a region loss, because another region may hold the only remaining replica.
     if cluster.current_groups.len() < cluster.groups.len() || !cluster.lost_regions.is_empty() {
         return false;
     }
@@ -53,7 +53,7 @@ pub(super) fn flip_bits(cluster: &mut SimCluster, region: usize) -> bool {
     let Some(last) = rounds.len().checked_sub(1) else { return false };
     let mut flipped = 0;
     for _ in 0..flips {
-        // The most recent rounds are the most interesting to damage.
+        // Prefer the most recent write rounds, because damage there is the most likely to expose bugs.
         let from = if cluster.chance(60) { last.saturating_sub(4) } else { 0 };
         let round = &rounds[cluster.rng.random_range(from..=last)];
         let mask = 1u8 << cluster.rng.random_range(0..8);
@@ -90,7 +90,7 @@ pub(super) fn flip_bits(cluster: &mut SimCluster, region: usize) -> bool {
     true
 }
 
-/// Returns whether damaging the selected shards on this node leaves each an undamaged majority. A mirror's only replica
+/// Returns whether every selected shard keeps an undamaged majority if this node is damaged. A mirror's only replica
 /// may also be damaged, because its origin has the data.
 fn may_damage(cluster: &SimCluster, id: NodeId, is_selected: impl Fn(ShardId) -> bool) -> bool {
     let local_origin = cluster.node_origin(id);
@@ -105,13 +105,13 @@ fn may_damage(cluster: &SimCluster, id: NodeId, is_selected: impl Fn(ShardId) ->
         placement.shard(shard).is_some_and(|row: &ShardRow| {
             leaves_a_majority(&row.members, shard)
                 && row.previous_members.as_ref().is_none_or(|set| leaves_a_majority(set, shard))
-                // A learner could become the whole replica set before it restarts and detects the damage.
+                // Spare a learner, because it could become the only replica before it restarts and detects the damage.
                 && (shard.origin != local_origin || row.learner != Some(id))
         })
     })
 }
 
-/// Stops counting a node as damaged once it has restarted and has no damaged frames and no log in doubt.
+/// Stops counting a node as damaged once it has restarted and all its frames and logs are repaired.
 pub(super) fn clear_repaired_nodes(cluster: &mut SimCluster) {
     let nodes = &cluster.nodes;
     cluster.damaged_nodes.retain(|id, since| {
@@ -120,7 +120,8 @@ pub(super) fn clear_repaired_nodes(cluster: &mut SimCluster) {
     });
 }
 
-/// Starts a linearizable read of the latest epoch that placement has started, as a damaged replica does in production.
+/// Asks the placement group, with a linearizable read, for the shard's latest leader epoch, as a damaged replica does
+/// in production.
 pub(super) fn query_placement(cluster: &mut SimCluster, pid: ProcessId, shard: ShardId) {
     let group = cluster.group_of(pid.node);
     let Some(host) = cluster.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
@@ -226,8 +227,8 @@ fn request_repair(
     cluster.schedule_after(delay, Event::RepairFrom(pid, sources, range));
 }
 
-/// Fetches the range from the first source, which serves only applied frames with a matching chain hash. Tries the next
-/// source on failure.
+/// Fetches the damaged range from the first node in `sources`, or from the next on failure. A source serves only
+/// applied frames with a matching chain hash.
 pub(super) fn repair_from(
     cluster: &mut SimCluster,
     pid: ProcessId,
@@ -270,8 +271,8 @@ fn fetch_verified(source: &crate::node::Process, range: &DamagedRange) -> Option
     }
 }
 
-/// Returns the rounds that may be damaged: those that a later round's header proves were synced. Damage in the last
-/// round is indistinguishable from a torn write.
+/// Returns the write rounds that may be damaged: all but the last synced round, where damage would be indistinguishable
+/// from a torn write.
 fn damageable_rounds(node: &Node) -> Vec<RoundLocation> {
     let Ok(DiskIdentity { secret, .. }) = DiskIdentity::read(&node.disk) else { return Vec::new() };
     let running = node.process.as_ref().map(|process| process.volume.next_round() - 1);
@@ -291,7 +292,7 @@ fn damageable_rounds(node: &Node) -> Vec<RoundLocation> {
     rounds
 }
 
-/// Returns the file offset and length of each payload of `shards` in a round.
+/// Returns the byte offset and length of each frame payload of `shards` in a write round.
 fn payload_ranges(node: &Node, round: &RoundLocation, shards: &BTreeSet<ShardId>) -> Vec<(u64, u64)> {
     let Some(bytes) = node.disk.contents(&file_name(round.file)) else { return Vec::new() };
     let from = round.offset as usize + ROUND_HEADER_BYTES;

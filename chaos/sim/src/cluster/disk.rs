@@ -10,7 +10,7 @@ use crate::check::{Invariant, doubt, stored};
 use crate::write_queue::Completion;
 
 impl SimCluster {
-    /// Schedules a round if writes are queued and none is in progress.
+    /// Schedules a write round (one write and fsync) if writes are queued and no round is in progress.
     pub(super) fn wake_writer(&mut self, pid: ProcessId) {
         let Some(process) = self.process(pid) else { return };
         if process.queue.is_idle() || process.queue.is_writing() || process.round_scheduled {
@@ -45,7 +45,7 @@ impl SimCluster {
             // The injected crash may hit during the cleanup after a full disk.
             Err(_) if node.disk.crashed() => return self.crash(pid.node, true),
             Err(WriteError::Fatal(_)) => {
-                // Only an injected fault fails here. A failed fsync stops the process.
+                // Only an injected fault causes a fatal error. As in production, a failed fsync stops the process.
                 self.coverage.hit("fault: the disk fails");
                 return self.crash(pid.node, true);
             }
@@ -105,7 +105,7 @@ impl SimCluster {
         self.wake_writer(pid);
     }
 
-    /// Delivers a completed submission to its shard, as the shard task does.
+    /// Tells a shard's replica that its submitted write has been synced, as the production shard task does.
     pub(super) fn on_synced(&mut self, pid: ProcessId, shard: ShardId, completion: Completion) {
         if let Completion::Settled(locations) = completion {
             return retention::on_frames_rewritten(self, pid, shard, &locations);

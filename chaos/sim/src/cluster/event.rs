@@ -27,7 +27,7 @@ pub enum Packet {
     Elections(Vec<driver::Election>),
 }
 
-/// A message from a source to a mirror.
+/// A cross-region message from the node that serves a shard to the node that mirrors it.
 #[derive(Clone, Debug)]
 pub enum SourceMessage {
     Feed(FeedEffect),

@@ -255,8 +255,8 @@ impl SimCluster {
     fn run_operator_action(&mut self, kind: FaultKind, region: usize, target: NodeId) -> bool {
         let group = self.current_groups[region];
         if self.lost_regions.contains_key(&region) || self.past.with_unreachable_nodes.contains(&region) {
-            // A replica that placement does not know about could be dropped from its set. See the limits in
-            // docs/internals/placement.md.
+            // Skip operator actions after a region loss, because they could drop a replica that placement does not
+            // know about. See the limits in docs/internals/placement.md.
             return false;
         }
         match kind {
@@ -270,7 +270,8 @@ impl SimCluster {
                 }
                 true
             }
-            // Shrinking a set to a damaged replica would leave no source for repair, which is also a documented limit.
+            // Keep the replication factor while a disk is damaged, because shrinking to the damaged replica would
+            // leave no source for repair (a documented limit).
             FaultKind::Replicate if self.damaged_nodes.keys().any(|id| Self::region_of(*id) == region) => {
                 false
             }
@@ -305,7 +306,7 @@ impl SimCluster {
         }
     }
 
-    /// Temporarily leaves no space for another volume file.
+    /// Makes a node's disk too full for another volume file, for a random time.
     fn fill_disk(&mut self, id: NodeId) {
         let duration = 200_000 + self.random_up_to(4_000_000);
         if let Some(node) = self.nodes.get_mut(&id) {
@@ -409,7 +410,7 @@ impl SimCluster {
         }
     }
 
-    /// May pause, isolate or crash a node at the worst moment: just after a promise or an election.
+    /// May pause, isolate or crash a node at the worst moment: just after it promised a leader epoch or became leader.
     pub(super) fn inject_targeted_fault(&mut self, id: NodeId) {
         let percent = self.swarm.targeted_fault_percent;
         if !self.faults_stopped && percent > 0 && self.chance(percent) && self.now > 1_500_000 {

@@ -9,7 +9,7 @@ use meridian_storage::{Damage, DamageKind};
 
 use crate::host::ShardHost;
 
-/// Label for an input to a driver that does not know it was deposed.
+/// Coverage label for an input to a placement driver whose node has lost Raft leadership without noticing.
 pub const DEPOSED: &str = "deposed driver takes something";
 
 /// Returns the label of a replica's role.

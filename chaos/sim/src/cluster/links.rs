@@ -17,12 +17,12 @@ use super::{Event, ProcessId, SimCluster, SourceMessage, labels, skipping};
 use crate::check::Invariant;
 use crate::node::SourceSession;
 
-/// Bytes read and pushed at a time. This and `MAX_FRAME_BYTES` are small, so that a link with little credit still reads
-/// two shards at once.
+/// Bytes that a source reads and sends at a time. This limit and `MAX_FRAME_BYTES` are small, so that a link with
+/// little flow-control credit still reads two shards at once.
 const CHUNK_BYTES: u64 = 4_000;
 const MAX_FRAME_BYTES: u64 = 8_000;
 
-/// A connection of a link.
+/// One connection between a mirror's process and its source in another region.
 pub struct Connection {
     pub sink: ProcessId,
     pub source: ProcessId,
@@ -65,7 +65,7 @@ impl SimCluster {
         }
     }
 
-    /// Completes an attempt to open an additional connection, unless it was superseded.
+    /// Completes an attempt to open an additional connection, unless a newer attempt has replaced it.
     pub(super) fn open_extra_connection(
         &mut self,
         pid: ProcessId,
@@ -122,7 +122,7 @@ impl SimCluster {
         self.step_link(sink, region, ConnectionsInput::Connected(id));
     }
 
-    /// Steps a link's core and executes its effects.
+    /// Passes an input to a link's state machine and executes the resulting effects.
     pub(super) fn step_link(&mut self, pid: ProcessId, region: usize, input: ConnectionsInput) {
         let now = self.clock(pid.node);
         let Some(link) = self.process(pid).and_then(|process| process.links.get_mut(&region)) else { return };
@@ -221,7 +221,7 @@ impl SimCluster {
         let Some(conn) = self.connections.get_mut(&connection) else { return };
         let (from, to) = if direction == 0 { (conn.sink, conn.source) } else { (conn.source, conn.sink) };
         if !self.network.is_open(from.node, to.node) {
-            // Drop the message silently. The link's watchdog must detect this.
+            // Drop the message silently, so that the link's stall timeout has to detect the cut.
             self.coverage.hit("link: swallowed");
             return;
         }

@@ -12,7 +12,7 @@ use crate::network::pair;
 
 impl SimCluster {
     pub(super) fn send(&mut self, from: NodeId, to: NodeId, packet: Packet) {
-        // Address the running process. The connection closes if either process stops.
+        // Address the packet to the current process, so that a restarted node never receives it.
         let Some(pid) = self.running_process(to) else { return };
         if self.node_origin(from) != self.node_origin(to) {
             // The production peer handshake rejects a process of another incarnation.
@@ -122,7 +122,8 @@ impl SimCluster {
         let host = process.ensure_host(to.node, shard, origin);
         let (lookup, is_mirror) = (host.replica.required_lookup(&message), host.home == ShardKind::Mirror);
         let applied_point = lookup.and_then(|(seq, epoch)| match &message {
-            // As in the shard task: the frame was deleted, so it can no longer be compared.
+            // A deleted frame cannot be compared, so accept the probed position only from a trusted peer or on a
+            // mirror, as the shard task does.
             Message::Probe { point, is_trusted, .. }
                 if process.reader.is_dropped(shard, seq).unwrap_or(false) =>
             {
@@ -154,7 +155,7 @@ impl SimCluster {
         self.step_replica(to.node, shard, Input::PeerMessage { node: from, message, applied_point });
     }
 
-    /// Closes a pair's connection. A new one opens if both directions are open.
+    /// Closes the connection between two nodes. They reconnect unless the network between them is cut.
     pub(super) fn reset_connection(&mut self, a: NodeId, b: NodeId) {
         let connection = self.network.reset(a, b);
         self.close_links_between(a, b);
@@ -191,7 +192,7 @@ impl SimCluster {
         }
     }
 
-    /// Sends a follower the frames or committed mark that it has not been sent yet.
+    /// Sends a follower any new frames, or else the new committed seq.
     pub(super) fn feed_follower(&mut self, pid: ProcessId, shard: ShardId, to: NodeId) {
         let batch = self.swarm.max_batch_frames;
         let connection = self.network.connection(pid.node, to);
@@ -243,7 +244,7 @@ impl SimCluster {
         }
     }
 
-    /// Schedules every follower feed that has something to send after a leader's step.
+    /// Schedules a send to every follower that lacks frames or the latest committed seq.
     pub(super) fn schedule_feeds(&mut self, pid: ProcessId, shard: ShardId) {
         let Some(host) = self.process(pid).and_then(|process| process.hosts.get(&shard)) else { return };
         let (end, committed) = (host.replica.end().seq, host.replica.marks().committed);

@@ -55,7 +55,7 @@ const CLOCK_START_MS: u64 = 10_000_000_000;
 /// Time allowed for recovery after faults stop, in µs.
 const RECOVERY_TIMEOUT_US: u64 = 120_000_000;
 
-/// The state of a running history.
+/// The state of one simulation run: nodes, network, clients and checkers.
 pub struct SimCluster {
     pub seed: u64,
     pub rng: Rng,
@@ -68,23 +68,25 @@ pub struct SimCluster {
     next_event: u64,
     pub nodes: BTreeMap<NodeId, Node>,
     pub groups: Vec<PlacementGroup>,
-    /// Index of each region's newest placement group.
+    /// For each region, the index of its newest placement group.
     pub current_groups: Vec<usize>,
     pub catalog: CatalogLog,
     /// Regions that permanently lost a majority of their disks and are not yet restored, with the lost nodes.
     lost_regions: BTreeMap<usize, Vec<NodeId>>,
-    /// Regions about to lose their disks, each with an optional node to spare. Their clients receive no more responses.
+    /// Regions about to lose their disks, each with an optional node that keeps its disk. Clients in these regions
+    /// receive no more responses.
     failing_regions: BTreeMap<usize, Option<NodeId>>,
     /// Logs that were synced on permanently lost disks.
     lost_disks: BTreeMap<NodeId, BTreeMap<ShardId, StoredLog>>,
     past: PastIncarnations,
     pub network: Network,
     connections: BTreeMap<u64, Connection>,
-    /// Replica set of each leadership, by placement group, shard and epoch.
+    /// The replica set that each shard leader was elected with, by placement group, shard and leader epoch.
     replica_sets: BTreeMap<(usize, ShardId, LeaderEpoch), ReplicaSet>,
     pub clients: Clients,
     pub checkers: Checkers,
-    /// Nodes with unrepaired disk damage, each with the last ID allocated before the damage.
+    /// Nodes with unrepaired disk damage. The value is `last_id` at the time of the damage, which tells later processes
+    /// from earlier ones.
     damaged_nodes: BTreeMap<NodeId, u64>,
     pub trace: Trace,
     pub coverage: Coverage,
@@ -101,8 +103,8 @@ impl SimCluster {
     pub fn new(seed: u64, keep_trace: bool) -> Self {
         let mut rng = Rng::seed_from_u64(seed);
         let swarm = SwarmConfig::random(&mut rng);
-        // Retention and bit flips are exclusive: a frame damaged on one node and deleted on all others cannot be
-        // repaired.
+        // A run never has both retention and bit flips, because a frame damaged on one node and deleted on all others
+        // cannot be repaired.
         let retention = (swarm.weights.bit_flip == 0).then(|| Retention::random(seed, swarm.regions));
         let mut cluster = Self {
             seed,
@@ -155,7 +157,7 @@ impl SimCluster {
         cluster
     }
 
-    /// Runs the history: the fault phase, recovery, then the final checks.
+    /// Runs the simulation: the fault phase, recovery, then the final checks.
     pub fn run(&mut self) {
         let is_too_short =
             |cluster: &Self| cluster.operations < MIN_OPERATIONS || cluster.faults < MIN_FAULT_COUNT;
@@ -257,7 +259,7 @@ impl SimCluster {
     }
 
     fn shards(&self) -> Vec<ShardId> {
-        // No region has the default origin, so this lists every shard.
+        // No region has the default origin, so `shards_for` returns every shard.
         self.catalog.state.shards_for(Origin::default())
     }
 

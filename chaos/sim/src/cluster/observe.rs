@@ -49,7 +49,7 @@ pub(super) fn check_append(cluster: &mut SimCluster, pid: ProcessId, shard: Shar
     }
 }
 
-/// Checks the seqs that a leader counts as flushed on each node, including itself.
+/// Checks that every frame which a leader counts as flushed on a node, including itself, is on that node's disk.
 pub(super) fn check_flush_counts(cluster: &mut SimCluster, pid: ProcessId, shard: ShardId) {
     let region = SimCluster::region_of(pid.node);
     let ids: Vec<NodeId> =
@@ -76,10 +76,10 @@ pub(super) fn check_flush_counts(cluster: &mut SimCluster, pid: ProcessId, shard
     }
 }
 
-/// Checks a replica's committed mark and extends the reference log.
+/// Checks the frames that a replica has newly committed. An origin leader's frames are added to the reference log.
 pub(super) fn check_committed(cluster: &mut SimCluster, pid: ProcessId, shard: ShardId) {
     let Some(host) = cluster.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
-    // Some effects of this step may not have run yet. Frames that they append are checked afterwards.
+    // Check only frames already in `host.log`, because some of the replica's append effects may not have run yet.
     let committed = host.replica.marks().committed.min(Seq(host.log.len() as u64));
     if committed <= host.checked_committed {
         return;
@@ -91,7 +91,7 @@ pub(super) fn check_committed(cluster: &mut SimCluster, pid: ProcessId, shard: S
     let index = |seq: Seq| usize::try_from(seq.0 - 1).unwrap_or(usize::MAX);
     let last = host.log.get(index(committed)).cloned();
     let set = host.replica_set.clone();
-    // Frames that a mirror skipped were committed at the source, but its other replicas may not have them yet.
+    // Frames that a mirror skipped need no local majority, because they were committed at the source.
     let is_counted = committed > host.last_skipped;
     if leads
         && is_counted

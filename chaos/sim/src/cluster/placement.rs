@@ -17,7 +17,7 @@ use super::{Event, Packet, ProcessId, SimCluster, labels};
 use crate::check::Invariant;
 use crate::node::{CLUSTER_UUID, Node, disk_uuid};
 
-/// Maximum number of voters in a group.
+/// Maximum number of Raft voters in a placement group.
 const MAX_VOTERS: usize = 5;
 
 /// For each shard of a past incarnation, the nodes that hold it and their last seq.
@@ -26,25 +26,25 @@ pub type Holders = BTreeMap<ShardId, BTreeMap<NodeId, Seq>>;
 /// The placement group of one incarnation of a region.
 pub struct PlacementGroup {
     pub region: usize,
-    /// The group's incarnation. Messages from other incarnations are ignored.
+    /// The region incarnation that this placement group serves. Messages from other incarnations are ignored.
     pub origin: Origin,
-    /// Raft's voters.
+    /// Nodes that vote in the placement group's Raft.
     pub voters: Vec<NodeId>,
     /// Nodes that held shards of past incarnations when the region was restored.
     pub holders: Holders,
-    /// Committed commands.
+    /// Committed placement commands, in Raft log order.
     pub log: Vec<Bytes>,
     /// State after applying all of `log`.
     pub state: Placement,
     /// Number of commands that at least one node has applied.
     max_applied: usize,
-    /// The current leader and its leadership ID.
+    /// The current Raft leader and the key of its entry in `leaderships`.
     pub leader: Option<(NodeId, u64)>,
     vacant_until: u64,
     leaderships: BTreeMap<u64, Leadership>,
 }
 
-/// A placement driver running on a node.
+/// One node's period as Raft leader, with the placement driver that it runs.
 struct Leadership {
     node: NodeId,
     driver: Driver,
@@ -237,7 +237,7 @@ impl SimCluster {
         }
     }
 
-    /// Passes an input to every driver on a node.
+    /// Passes an input to every placement driver on a node, including deposed ones.
     pub(super) fn step_drivers_on(&mut self, id: NodeId, input: &Input) {
         let group = self.group_of(id);
         let leaderships: Vec<u64> = self.groups[group]

@@ -38,7 +38,7 @@ pub(super) fn stop_faults(cluster: &mut SimCluster) {
     }
 }
 
-/// Describes everything that has not recovered yet.
+/// Returns a description of each client, node and shard that has not recovered yet.
 pub(super) fn remaining_problems(cluster: &SimCluster) -> Vec<String> {
     let mut problems = Vec::new();
     if cluster.clients.pending_count() > 0 {
@@ -68,7 +68,7 @@ fn shard_problem(cluster: &SimCluster, region: usize, shard: ShardId) -> Option<
     let Some(elected) = row.leader() else {
         return Some(format!("nobody is elected in {}", row.latest_epoch));
     };
-    // A set that shrank to damaged replicas cannot be repaired without another region. See the limits in
+    // Ignore a shard whose replicas are all damaged, because only another region could repair it. See the limits in
     // docs/internals/placement.md.
     let damaged = |id: &NodeId| {
         let process = cluster.nodes.get(id).and_then(|node| node.process.as_ref());

@@ -13,7 +13,7 @@ use crate::check::Invariant;
 use crate::check::{marks, promises};
 use crate::host::{FollowerFeed, UnappliedFrame};
 
-/// Delay before an applied mark is written, as in production.
+/// Delay before a shard's applied seq is written to the volume, as in production.
 const APPLIED_MARK_DELAY_US: u64 = 250_000;
 
 impl SimCluster {
@@ -29,7 +29,7 @@ impl SimCluster {
         self.coverage.hit(format!("{} takes {}", labels::role(host), labels::replica_input(&input)));
         let mut effects = Vec::new();
         host.replica.step(input, now, &mut effects);
-        // Mirror the replica's truncation in the model, whether or not it is also written to disk.
+        // Truncate `host.log` to match the replica, whether or not the truncation is also written to disk.
         let appended = effects.iter().filter(|effect| matches!(effect, Effect::Append(_))).count() as u64;
         let retained = host.replica.end().seq.0 - appended;
         host.log.truncate(usize::try_from(retained).unwrap_or(usize::MAX));
@@ -142,7 +142,7 @@ impl SimCluster {
         }
     }
 
-    /// Schedules a write of the applied mark, unless new frames carry it first.
+    /// Schedules a write of the shard's applied seq to the volume. A write of new frames may record the seq sooner.
     fn schedule_applied_mark(&mut self, pid: ProcessId, shard: ShardId) {
         let Some(host) = self.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
         if host.replica.marks().applied > host.written_mark && !host.mark_scheduled {
@@ -298,7 +298,8 @@ impl SimCluster {
         let boot = if mutant::is(Mutant::RestartedLeads) { boot } else { elected.boot };
         let election = Election { epoch: elected.epoch, leader: elected.node, boot, set: set.clone() };
         if elected.node == local_node && previous_epoch != Some(elected.epoch) {
-            // Store the set before the step, because a single-member set commits during it.
+            // Store the replica set before stepping the replica, because a sole replica commits frames as soon as it
+            // is elected.
             host.replica_set = Some(set);
         }
         self.step_replica(local_node, shard, Input::Elected(election));
@@ -326,7 +327,7 @@ impl SimCluster {
     ) {
         let Some(host) = self.process(pid).and_then(|process| process.hosts.get(&shard)) else { return };
         let mut promised = host.replica.promised();
-        // A promise that was once synced still binds, even if damage has erased it.
+        // Use the highest epoch ever promised on disk, because a promise still binds after damage has erased it.
         if let Some(log) = self.nodes.get(&pid.node).and_then(|node| node.stored.get(&shard)) {
             promised = promised.max(log.ever_promised());
         }

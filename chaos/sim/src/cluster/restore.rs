@@ -13,16 +13,16 @@ use crate::check::Invariant;
 use crate::host::ShardHost;
 use crate::node::{Node, Process};
 
-/// Facts about past incarnations, for the checkers.
+/// What remained of each region's data when it was restored, for the checkers.
 #[derive(Default)]
 pub struct PastIncarnations {
     /// Highest seq of each shard that a surviving node has durably applied.
     pub survived: BTreeMap<ShardId, Seq>,
     /// Highest applied seq of each shard among the nodes that responded to the operator.
     pub reported: BTreeMap<ShardId, Seq>,
-    /// Chain hashes of the frames that existed when the incarnation ended. No other frame may be committed under it.
+    /// Chain hashes of each shard's frames when its incarnation ended. No other frame may be committed to that shard.
     pub known_chains: BTreeMap<ShardId, BTreeSet<[u8; 16]>>,
-    /// Regions restored while one of their nodes was unreachable, so that its data is unknown.
+    /// Regions that were restored while one of their nodes was unreachable, so that the node's data is unknown.
     pub with_unreachable_nodes: BTreeSet<usize>,
 }
 
@@ -52,8 +52,8 @@ fn isolate_leader(cluster: &mut SimCluster, region: usize) -> Option<NodeId> {
 fn may_lose_disks(cluster: &mut SimCluster) -> bool {
     damage::clear_repaired_nodes(cluster);
     let damaged = !cluster.damaged_nodes.is_empty();
-    // Allow this once per history, and only with another region: a region's remaining data may be on a single node for
-    // a while.
+    // Lose disks at most once per run, and only if another region exists, because the remaining data may be on a
+    // single node for a while.
     let already_lost =
         !cluster.lost_regions.is_empty() || cluster.current_groups.len() < cluster.groups.len();
     if cluster.swarm.regions < 2 || already_lost || damaged {
@@ -62,7 +62,7 @@ fn may_lose_disks(cluster: &mut SimCluster) -> bool {
     true
 }
 
-/// Permanently destroys the disks of a majority.
+/// Permanently destroys the disks of a majority of the region's nodes.
 pub(super) fn lose_disks(cluster: &mut SimCluster, region: usize) {
     let Some(spared) = cluster.failing_regions.remove(&region) else { return };
     if !may_lose_disks(cluster) {
@@ -70,7 +70,8 @@ pub(super) fn lose_disks(cluster: &mut SimCluster, region: usize) {
     }
     let placement = &cluster.groups[cluster.current_groups[region]].state;
     let mut survivors: Vec<NodeId> = placement.nodes().map(|(id, _)| id).collect();
-    // An unreachable node's data is unknown, so with more nodes than replicas it could be left out of the new set.
+    // Pause survivors only if every node will get a replica, because an unreachable node's data could otherwise be
+    // left out of the new replica set.
     let may_be_unreachable = survivors.len() <= cluster.swarm.replication[region] as usize;
     // The placement group and every replica set must lose their majority, or they would keep running.
     let mut sets = vec![survivors.clone(), cluster.groups[cluster.current_groups[region]].voters.clone()];
@@ -202,7 +203,8 @@ fn reachable_processes(cluster: &SimCluster) -> impl Iterator<Item = &Process> {
     reachable.filter_map(|node| node.process.as_ref())
 }
 
-/// Flushes their indexes, so that the reported data survives a power loss, as with `ListShardsRequest.durable`.
+/// Flushes the index of every reachable process, so that the data it reports survives a power loss, as with
+/// `ListShardsRequest.durable`.
 fn flush_reachable(cluster: &mut SimCluster) {
     let flushed = reachable_processes(cluster).try_for_each(|process| process.index.flush());
     cluster.record_result(Invariant::CoreAssertions, flushed.map_err(|error| error.to_string()));
@@ -237,8 +239,8 @@ fn all_chains(cluster: &SimCluster, shard: ShardId) -> BTreeSet<[u8; 16]> {
     views.chain(stored).map(|frame| frame.header.chain.0).collect()
 }
 
-/// Gracefully restarts a process under its region's next incarnation. Frames that it applied in the previous one must
-/// survive.
+/// Gracefully restarts a process under its region's next incarnation. Frames that it applied in the previous
+/// incarnation must survive.
 pub(super) fn restart_in_new_incarnation(cluster: &mut SimCluster, id: NodeId) {
     let Some(node) = cluster.nodes.get(&id) else { return };
     let Some(process) = &node.process else { return };

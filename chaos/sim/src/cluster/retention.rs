@@ -11,10 +11,10 @@ use meridian_types::{Cursor, Lane, Offset, Seq, ShardId};
 use super::{Event, ProcessId, SimCluster};
 use crate::check::Invariant;
 
-/// Maximum number of files settled in one pass.
+/// Maximum number of volume files compacted in one retention pass.
 const MAX_FILES_PER_PASS: usize = 4;
 
-/// Trims all lanes and chooses the files to settle.
+/// Trims all lanes and chooses the volume files to compact.
 pub(super) fn run_retention(cluster: &mut SimCluster, pid: ProcessId) {
     if !cluster.faults_stopped && cluster.chance(2) {
         trim_as_operator(cluster);
@@ -90,7 +90,7 @@ fn trim_lanes(cluster: &mut SimCluster, pid: ProcessId, policy: &LaneRetention) 
     Ok(())
 }
 
-/// Queues a rewrite of the next live frames in a file that is being settled.
+/// Queues a rewrite of the next live frames in the file being compacted.
 pub(super) fn settle(cluster: &mut SimCluster, pid: ProcessId) {
     let Some(process) = cluster.process(pid) else { return };
     match process.settler.next(&process.index, &process.volume) {
@@ -134,7 +134,7 @@ pub(super) fn on_frames_rewritten(
     cluster.schedule_after(delay, Event::Settle(pid));
 }
 
-/// Releases the settled files.
+/// Releases the volume files whose live frames have all been rewritten elsewhere.
 pub(super) fn release_files(cluster: &mut SimCluster, pid: ProcessId) {
     let is_early = mutant::is(Mutant::ReleasedTooEarly);
     if !is_early && !cluster.make_index_durable(pid) {
@@ -170,7 +170,7 @@ pub(super) fn release_files(cluster: &mut SimCluster, pid: ProcessId) {
     }
     process.settler.settled_files =
         settled_files.into_iter().filter(|(file, _)| !released_files.contains(file)).collect();
-    // Flush again, so that the next startup replays from after the released files.
+    // Flush the index again, so that the next startup replays from after the released files.
     if !is_early && !released_files.is_empty() && !cluster.make_index_durable(pid) {
         return;
     }

@@ -9,9 +9,8 @@ use rand::RngExt as _;
 use super::{ProcessId, SimCluster};
 use crate::check::Invariant;
 
-/// Number of distinct keys. Small, so that most frames are soon superseded.
+/// Number of distinct row keys. Small, so that most rows are soon overwritten.
 const KEY_COUNT: u8 = 6;
-/// Maximum number of rows in a frame.
 const MAX_ROWS: u64 = 3;
 
 /// Writes random rows through a random shard's leader.

@@ -95,7 +95,8 @@ fn confirm_leadership(cluster: &mut SimCluster, pid: ProcessId, shard: ShardId, 
     cluster.step_replica(pid.node, shard, Input::Read { request });
 }
 
-/// Resumes a fetch after its leadership check. `committed` is `Some` if a majority confirmed that this node leads.
+/// Resumes a mirror's fetch after the source's leadership check. `committed` is `Some` if a majority confirmed that
+/// this node leads.
 pub(super) fn on_leadership_confirmed(
     cluster: &mut SimCluster,
     pid: ProcessId,
@@ -127,7 +128,8 @@ fn check_durable_mark(
     mark: DurableMark,
 ) {
     let Some(chain) = cluster.checkers.reference.chain(shard, mark.seq) else { return };
-    // Until its replica set has settled, a leader reports what the previous set committed.
+    // Find the mirror's placement group, because the mark may refer to an earlier replica set: until a membership
+    // change completes, a leader reports what the previous set committed.
     let hosted_by = |group: &PlacementGroup| {
         group.region == region && u32::from(group.origin.incarnation.0) == mark.hosting.0
     };
@@ -150,7 +152,7 @@ fn check_durable_mark(
     cluster.record_result(Invariant::DurableAck, result);
 }
 
-/// Steps a feed's core and executes its effects.
+/// Passes an input to the source's feed state machine and executes the resulting effects.
 pub(super) fn step_session(cluster: &mut SimCluster, connection: u64, input: FeedInput) {
     let Some(at) = cluster.connections.get(&connection).map(|it| it.source) else { return };
     let Some(session) = cluster.process(at).and_then(|process| process.sessions.get_mut(&connection)) else {
@@ -247,7 +249,7 @@ pub(super) fn notify_sessions(cluster: &mut SimCluster, pid: ProcessId, shard: S
     }
 }
 
-/// Returns the mark up to which a source serves a shard.
+/// Returns how far a source may serve a shard to mirrors: up to its applied seq.
 fn source_mark(host: &ShardHost) -> SourceMark {
     let marks = host.replica.marks();
     let leaks = mutant::is(Mutant::UncommittedLeaves);
@@ -260,7 +262,7 @@ fn source_mark(host: &ShardHost) -> SourceMark {
     }
 }
 
-/// Returns the frames to serve. These are the frames read, unless a mutant leaks uncommitted ones.
+/// Returns the frames to serve to a mirror: `read`, unless a mutant leaks uncommitted frames.
 pub(super) fn visible_frames(host: &ShardHost, from: Seq, read: Vec<Frame>) -> Vec<Frame> {
     if mutant::is(Mutant::UncommittedLeaves) { host.log_from(from, 8) } else { read }
 }

@@ -10,7 +10,7 @@ use meridian_types::{Lane, LeaderEpoch, Seq, ShardId, Timestamp};
 use super::{Event, ProcessId, SimCluster, rows, sessions};
 use crate::check::Invariant;
 
-/// Buffers frames that must wait for an earlier checkpoint. Otherwise returns them.
+/// Buffers `frames` and returns `None` if they must wait for a checkpoint to be written. Otherwise returns them.
 pub(super) fn buffer_if_skipping(
     cluster: &mut SimCluster,
     pid: ProcessId,
@@ -33,7 +33,7 @@ pub(super) fn buffer_if_skipping(
     None
 }
 
-/// Schedules processing of the skip buffer, if it is not empty.
+/// Schedules processing of any frames and checkpoints buffered for the shard.
 pub(super) fn schedule_skip(cluster: &mut SimCluster, pid: ProcessId, shard: ShardId) {
     let Some(host) = cluster.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
     if host.skip_buffer.must_queue(&[]) && !std::mem::replace(&mut host.skip_scheduled, true) {
@@ -78,7 +78,7 @@ pub(super) fn drain_skip_buffer(cluster: &mut SimCluster, pid: ProcessId, shard:
             continue;
         }
         match host.replica.may_skip(epoch) {
-            // A gap before the checkpoint means that a message was lost.
+            // Accept the checkpoint only if it adjoins the log, because a gap before it means that a message was lost.
             Some(true) if checkpoint.header.seq <= next => {}
             None => return,
             Some(_) => {

@@ -21,7 +21,7 @@ pub(super) fn check_released_truncation(cluster: &mut SimCluster) {
         cluster.nodes.values().filter(|node| node.is_up()).map(|node| node.id).collect();
     let Some(id) = cluster.pick(&running).filter(|_| cluster.retention.is_some()) else { return };
     let Some(process) = cluster.nodes.get_mut(&id).and_then(|node| node.process.as_mut()) else { return };
-    // This bypasses the write queue, so it needs a shard whose log is already on disk.
+    // Choose a shard with no queued writes, because this check writes to the volume directly.
     let mut idle_hosts = process.hosts.iter().filter(|(shard, _)| process.queue.is_idle_for(**shard));
     let end = idle_hosts.find_map(|(shard, host)| Some((*shard, host.log.last()?.header)));
     let Some((shard, last)) = end else { return };

@@ -98,7 +98,7 @@ impl<'a> Environment<'a> {
         lanes_of(partition)[self.rng.random_range(0..2)]
     }
 
-    /// The coordinator's clocks.
+    /// Returns the coordinator's monotonic and wall-clock time.
     pub fn clocks(&self) -> Now {
         Now {
             instant: self.base_instant + Duration::from_millis(self.now),

@@ -12,11 +12,11 @@ use rand::seq::SliceRandom as _;
 
 use super::environment::Environment;
 
-/// A coordinator's log and the responses that wait for it.
+/// A coordinator's log, and the responses held back until its rows are committed.
 pub struct CoordinatorLog<A> {
     rows: BTreeMap<Bytes, Bytes>,
     backlog: RowBacklog,
-    /// Responses that wait for the rows in `backlog`.
+    /// Responses held back until the rows in `backlog` are committed.
     pending_responses: Vec<A>,
     /// Frames being written, and the responses that wait for them.
     in_flight: (VecDeque<Vec<StateRow>>, Vec<A>),

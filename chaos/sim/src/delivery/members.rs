@@ -40,7 +40,7 @@ enum Message {
         assigned: Vec<AssignedPartition>,
         cursor: Cursor,
     },
-    /// Acknowledges a commit of these partitions up to `cursor`.
+    /// Acknowledges an offset commit of `owned_partitions` up to `cursor`.
     Committed {
         member: Arc<str>,
         owned: OwnedPartitions,
@@ -98,7 +98,8 @@ impl Member {
         for assignment in assigned {
             let is_new =
                 self.last_epochs.insert(assignment.partition, assignment.epoch) != Some(assignment.epoch);
-            // A partition that the member gave up returns to it if no other member needs it any more.
+            // Resume from the committed cursor for a new partition, or for one that the member gave up and now gets
+            // back.
             if is_new || !assignment.is_revoked && !before.contains_key(&assignment.partition) {
                 for lane in lanes_of(assignment.partition) {
                     self.handled.set(lane.origin, lane.partition, cursor.next(lane.origin, lane.partition));
@@ -294,7 +295,7 @@ impl GroupSim {
         self.log.queue_response(Message::Committed { member, owned: partitions, cursor: accepted });
     }
 
-    /// Checks a response at the moment that the coordinator sends it.
+    /// Checks an assignment or records a commit acknowledgement, at the moment that the coordinator sends it.
     fn check_response(&mut self, env: &mut Environment<'_>, response: &Message) {
         match response {
             Message::Assignment { member, generation, assigned, .. } => {

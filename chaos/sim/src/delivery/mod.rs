@@ -21,10 +21,10 @@ use crate::trace::Trace;
 
 /// Number of steps during which faults are injected.
 const FAULT_STEPS: u64 = 2_000;
-/// Number of further steps within which every event must be handled.
+/// Number of steps after faults stop within which every event must be handled.
 const MAX_RECOVERY_STEPS: u64 = 50_000;
 
-/// Runs the delivery history of `seed` and returns the first violation, if any.
+/// Runs the consumer group and work queue simulation for `seed`, and returns the first violation, if any.
 pub fn run_history(seed: u64, trace: &mut Trace, coverage: &mut Coverage) -> Option<Violation> {
     let mut env = Environment::new(seed, trace, coverage);
     let (mut members, mut workers) = (GroupSim::new(&mut env), QueueSim::new(&mut env));

@@ -36,11 +36,11 @@ const DEAD_LETTER_RETRY_MS: u64 = 500;
 enum Message {
     Leased(Lease),
     Settle(EventPosition, u64, Outcome),
-    /// The event's completion is committed, effective from the given step.
+    /// The event's completion is committed, effective from the given simulation step.
     Done(EventPosition, u64),
     /// A lease extension is committed. Carries the lease number and the new expiry.
     Extended(EventPosition, u64, u64),
-    /// A dead-letter batch, with the number of the coordinator that publishes it.
+    /// A dead-letter batch, with the generation of the coordinator that publishes it.
     Publish(DeadLetterBatch, u64),
     /// Acknowledges a dead-letter batch with its end offset.
     Published(DeadLetterBatch, u64, Offset),
@@ -50,7 +50,7 @@ enum Message {
 pub struct QueueSim {
     id: GroupId,
     queue: Queue,
-    /// Number of the current coordinator, starting at 0.
+    /// Number of coordinator changes so far.
     coordinator: u64,
     dead_letter_retry_at: u64,
     log: CoordinatorLog<Message>,
@@ -239,7 +239,7 @@ impl QueueSim {
                     Outcome::Extend(_) => {
                         return self.queue_response(Message::Extended(position, number, env.now + LEASE_MS));
                     }
-                    // Effective from the next step, because any redrive in this step came first.
+                    // Completion counts from the next simulation step, because any redrive in this step came first.
                     Outcome::Done => self.queue_response(Message::Done(position, env.step + 1)),
                     Outcome::Retry { .. } | Outcome::Reject(_) => {}
                 }
@@ -272,7 +272,7 @@ impl QueueSim {
         *self.batch_ends.entry(batch_key).or_insert(Offset(self.dead_letters.len() as u64))
     }
 
-    /// Checks a committed response and sends it.
+    /// Checks a lease or records an outcome that the log has committed, then sends the response if a client needs it.
     fn send_response(&mut self, env: &mut Environment<'_>, response: Message) {
         match response {
             Message::Leased(lease) => {

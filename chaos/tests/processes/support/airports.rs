@@ -8,7 +8,7 @@ use std::time::Duration;
 use meridian_chaos::{TestCluster, consume, skip};
 use meridian_types::partition_for_key;
 
-/// Number of partitions in a flights stream.
+/// Number of partitions in the stream to which the flights are published.
 pub const PARTITIONS: u32 = 4;
 const AIRPORTS: [(&str, &str, u64); 3] =
     [("us", "EWR", 120_835), ("eu", "JFK", 111_279), ("ap", "LGA", 104_662)];

@@ -9,7 +9,7 @@ use meridian_chaos::wait_until;
 use meridian_types::{ProducerEpoch, ProducerId, Timestamp};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// API key and version of each request.
+/// Kafka API key and version of each request.
 const PRODUCE: (i16, i16) = (0, 3);
 const FETCH: (i16, i16) = (1, 4);
 const INIT_PRODUCER_ID: (i16, i16) = (22, 0);
@@ -25,7 +25,7 @@ pub fn commit_empty_transaction(address: &str, topic: &str) {
 /// An open transaction.
 pub struct Transaction {
     address: String,
-    /// Producer id i64, epoch i16.
+    /// The encoded producer ID (i64) and producer epoch (i16).
     producer: [u8; 10],
 }
 
@@ -56,7 +56,7 @@ impl Transaction {
         let (acks, timeout) = ((-1_i16).to_be_bytes(), 30_000_i32.to_be_bytes());
         let fields: [&[u8]; 6] =
             [&encode_string(TRANSACTIONAL_ID), &acks, &timeout, &partition_0(topic), &length, &batch];
-        // After the error: offset i64, time i64, throttle i32.
+        // The error code is 22 bytes from the end: it is followed by offset i64, time i64 and throttle i32.
         request_until_ok(&self.address, PRODUCE, &fields, |bytes| bytes - 22);
     }
 
@@ -70,7 +70,8 @@ impl Transaction {
 /// Returns the last stable offset and the number of aborted transactions in a `read_committed` fetch from the start of partition 0.
 pub fn committed_view(address: &str, topic: &str) -> (i64, i32) {
     let (replica, limit) = ((-1_i32).to_be_bytes(), 1_000_000_i32.to_be_bytes());
-    // No wait and no minimum, the isolation level, and offset 0.
+    // Fetch fields: replica, no wait and no minimum, byte limit, `read_committed`, the partition, offset 0 and its
+    // byte limit.
     let fields: [&[u8]; 7] = [&replica, &[0; 8], &limit, &[1], &partition_0(topic), &[0; 8], &limit];
     // Response layout: throttle i32, the partition, error i16, high watermark i64, last stable offset i64, aborted
     // transactions.
@@ -86,17 +87,17 @@ pub fn fetch_error(address: &str, topic: &str, from: i64) -> i16 {
     let (unset, limit) = ((-1_i32).to_be_bytes(), 1_000_000_i32.to_be_bytes());
     let header =
         [&FETCH.0.to_be_bytes()[..], &12_i16.to_be_bytes(), &[0; 4], &encode_string("chaos"), &[0]].concat();
-    // One topic with one partition, up to the partition's index.
+    // Encode a list of one topic with one partition, up to the partition's index.
     let name_length = u8::try_from(topic.len() + 1).expect("a short name");
     let topic_prefix = [&[2, name_length][..], topic.as_bytes(), &[2], &[0; 4]].concat();
-    // Replica, no wait and no minimum, the limit, the isolation level, and no session.
+    // Fetch options: replica, no wait and no minimum, byte limit, `read_committed`, and no session.
     let fetch_options = [&unset[..], &[0; 8], &limit, &[1], &[0; 4], &unset].concat();
-    // Leader epoch, offset, last fetched epoch, log start offset and limit.
+    // Partition fields: leader epoch, fetch offset, last fetched epoch, log start offset and byte limit.
     let partition = [&unset[..], &from.to_be_bytes(), &unset, &(-1_i64).to_be_bytes(), &limit].concat();
-    // Tags of the partition and the topic, no forgotten topics, no rack, and tags of the request.
+    // The last five bytes: no partition tags, no topic tags, no forgotten topics, no rack, and no request tags.
     let request = [&header[..], &fetch_options, &topic_prefix, &partition, &[0, 0, 1, 1, 0]].concat();
     let response = exchange(address, &request).expect("an answer");
-    // Tags of the header, throttle i32, error i16 and session i32 come first.
+    // The response starts with 11 bytes: header tags, throttle i32, error i16 and session i32.
     let error_offset = 11 + topic_prefix.len();
     i16::from_be_bytes([response[error_offset], response[error_offset + 1]])
 }
@@ -111,14 +112,15 @@ fn encode_string(text: &str) -> Vec<u8> {
     [&i16::try_from(text.len()).expect("a short string").to_be_bytes()[..], text.as_bytes()].concat()
 }
 
-/// Retries a request until its error code is 0. `error_at` maps the response length to the offset of the error code.
+/// Retries a request until its error code is 0. `error_position` maps the response length to the byte offset of the
+/// error code.
 fn request_until_ok(
     address: &str,
     (key, version): (i16, i16),
     fields: &[&[u8]],
     error_at: impl Fn(usize) -> usize,
 ) -> Vec<u8> {
-    // Correlation id 0.
+    // Request header: API key, version, correlation ID 0 and client ID.
     let request =
         [&key.to_be_bytes()[..], &version.to_be_bytes(), &[0; 4], &encode_string("chaos"), &fields.concat()]
             .concat();

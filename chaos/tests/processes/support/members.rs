@@ -12,7 +12,7 @@ use meridian_sdk::{
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 
-/// Longer than it takes to detect a dead connection and reconnect.
+/// Timeout for waits, longer than it takes to detect a dead connection and reconnect.
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// Delay before polling again after an error.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -23,7 +23,7 @@ pub fn runtime() -> Runtime {
     builder.worker_threads(2).enable_all().build().expect("a runtime")
 }
 
-/// An event that was handled.
+/// An event that a group member or queue worker handled.
 #[derive(Clone, Debug)]
 pub struct HandledEvent {
     /// The member's region or the worker's name.
@@ -178,7 +178,7 @@ impl<'a> GroupClient<'a> {
         });
     }
 
-    /// Waits until this region's mirror of a queue that is active in `origin` has `settled` settled events.
+    /// Waits until this region's mirror of a queue that is active in `origin` shows `settled_count` events as handled.
     pub fn wait_mirrored(&self, origin: &str, settled: usize) {
         wait_until(&format!("{} has the state of the queue in {origin}", self.region), TIMEOUT, || {
             let admin = self.client.admin();
@@ -203,7 +203,7 @@ impl<'a> GroupClient<'a> {
         })
     }
 
-    /// Waits until the group has committed every event in this region.
+    /// Waits until the group's committed offsets cover every event in this region.
     pub fn wait_committed(&self) -> v1::Group {
         self.wait_for("all is committed", |group| group.lag.as_ref().is_some_and(|lag| lag.events == 0))
     }

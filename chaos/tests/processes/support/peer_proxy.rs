@@ -12,7 +12,7 @@ pub struct PeerProxy(Arc<Mutex<State>>);
 #[derive(Default)]
 struct State {
     is_cut: bool,
-    /// Both ends of each connection.
+    /// Both sockets of each proxied connection, kept so that `cut` can close them.
     sockets: Vec<TcpStream>,
 }
 
@@ -59,7 +59,7 @@ impl PeerProxy {
         let mut state = self.0.lock().expect("the lock is not poisoned");
         state.is_cut = true;
         for socket in state.sockets.drain(..) {
-            // The connection may already be closed.
+            // Ignore errors, because the connection may already be closed.
             let _ = socket.shutdown(Shutdown::Both);
         }
     }

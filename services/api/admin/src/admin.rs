@@ -31,7 +31,7 @@ impl Admin {
         Self { groups, billing, state: Arc::default() }
     }
 
-    /// Returns the same service, acting for the caller of `gateway`.
+    /// Returns a clone of this `Admin` that acts on behalf of the client authenticated in `gateway`.
     pub fn with_gateway(&self, gateway: Gateway) -> Self {
         let billing = self.billing.with_gateway(gateway.clone());
         Self { groups: self.groups.with_gateway(gateway), billing, state: self.state.clone() }

@@ -10,7 +10,7 @@ use meridian_groups::errors::invalid;
 use meridian_groups::export::export_group;
 use meridian_groups::group_service::{GroupApi, ResolvedGroup, unexpected_response};
 
-/// Limits of one RestoreQueue request, which is applied under the queue's lock.
+/// Limits the size of a `RestoreQueue` request, because the queue is locked while the request is applied.
 const MAX_DONE_EVENTS: u64 = 1 << 20;
 const MAX_JOBS: usize = 1000;
 

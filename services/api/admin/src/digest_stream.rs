@@ -11,7 +11,7 @@ use tonic::Status;
 
 use crate::admin::Admin;
 
-/// This many digests make a message of about 100 KiB.
+/// Maximum digests per response message, which is then about 100 KiB.
 const DIGESTS_PER_MESSAGE: usize = 1024;
 
 /// The response stream of DigestLanes.
@@ -21,7 +21,8 @@ fn heartbeat_response(read: DigestTotals, digests: Vec<v1::RangeDigest>) -> v1::
     v1::DigestLanesResponse { events: read.events, bytes: read.bytes, digests }
 }
 
-/// Streams the progress of `work` and then its result. The work is cancelled if the client disconnects.
+/// Streams the progress of `compute_digests` and then its result. The computation is cancelled if the client
+/// disconnects.
 pub(crate) fn stream_digests(
     admin: &Admin,
     progress: Arc<DigestProgress>,

@@ -6,20 +6,20 @@ use meridian_region::Gap;
 use meridian_types::{Lane, Offset, RegionName};
 use parking_lot::Mutex;
 
-/// Regions that hold each gap, keyed by the gap's lane and first offset.
+/// The regions that store the events missing in each gap, keyed by the gap's lane and first offset.
 type HoldersByGap = BTreeMap<(Lane, Offset), BTreeSet<RegionName>>;
 
-/// The latest known holders of this region's gaps.
+/// Caches which other regions store the events that this region is missing.
 #[derive(Default)]
 pub struct GapHolders(Mutex<HoldersByGap>);
 
 impl GapHolders {
-    /// Returns the regions that hold the whole gap.
+    /// Returns the regions that store every event missing in `gap`.
     pub fn regions_for(&self, gap: &Gap) -> BTreeSet<RegionName> {
         self.0.lock().get(&(gap.lane, gap.first)).cloned().unwrap_or_default()
     }
 
-    /// Replaces the table with the regions' latest reports.
+    /// Replaces all cached entries with the regions' latest reports.
     pub fn replace(&self, holders: HoldersByGap) {
         *self.0.lock() = holders;
     }

@@ -33,15 +33,15 @@ use meridian_reads::state_rows::{query_from_wire, rows_to_wire};
 use meridian_transport::byte_budget::{ByteBudget, BytePermit};
 use meridian_transport::call_limits::MAX_MESSAGE_BYTES;
 
-/// Maximum bytes in flight to one peer. Each peer has its own budget, so a peer that stops reading blocks no others,
-/// and no holder of this memory waits for another node's.
+/// Maximum bytes of read responses in flight to one peer. The budget is per peer, so that a peer that stops reading
+/// blocks no others and nodes cannot deadlock on each other's memory.
 pub const PEER_READ_BUDGET_BYTES: u64 = 16 << 20;
 /// How often to check that watched shards are still served locally.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// More changed lanes than this are reported as whole shards.
+/// Maximum changed lanes listed in one watch response. Beyond this, their shards are reported instead.
 const MAX_REPORTED_LANES: usize = 512;
 
-/// Serves reads for other nodes. Rejects them until the gateway is ready.
+/// Serves reads for other nodes. Rejects them until `admin` is set during startup.
 #[derive(Clone)]
 pub struct ReadServer {
     admin: Arc<OnceLock<Admin>>,
@@ -49,7 +49,7 @@ pub struct ReadServer {
 }
 
 impl ReadServer {
-    /// Creates a server that starts serving once `gateway` is set.
+    /// Creates a server that starts serving once `admin` is set.
     pub fn new(admin: Arc<OnceLock<Admin>>) -> Self {
         Self { admin, budgets: Arc::default() }
     }
@@ -120,19 +120,19 @@ fn parse_shards(shards: &[v1::ShardRef]) -> Result<Vec<ShardId>, ApiError> {
     Ok(shards.iter().map(ShardId::try_from).collect::<Result<_, _>>()?)
 }
 
-/// Splits shards into those that are served here and the others.
+/// Splits `shards` into those that this node serves reads for and those that it does not.
 fn split_served(admin: &Admin, shards: Vec<ShardId>) -> (Vec<ShardId>, Vec<v1::ShardRef>) {
     let (served, not_here): (Vec<_>, Vec<_>) =
         shards.into_iter().partition(|shard| admin.region().serves_reads(*shard));
     (served, not_here.into_iter().map(v1::ShardRef::from).collect())
 }
 
-/// Checks that a lane is served here.
+/// Parses a request's lane and checks that this node serves reads for it.
 fn served_lane(admin: &Admin, lane: Option<&v1::Lane>) -> Result<Lane, ApiError> {
     let lane =
         lane.ok_or_else(|| ApiError::new(Reason::InvalidArgument, "the request does not specify a lane"))?;
     let lane = Lane::try_from(lane)?;
-    // This node's catalog may be behind.
+    // An unknown origin is a retryable error, because this node's catalog may be behind.
     let unknown =
         || ApiError::new(Reason::NotReady, format!("this node does not know the origin of lane {lane}"));
     let shard = admin.reads().shard_of(lane).ok_or_else(unknown)?;
@@ -346,7 +346,7 @@ fn read_responses(
 struct LaneWatchTask {
     admin: Admin,
     appends: LaneWatch,
-    /// This set and the next two accumulate updates until the peer has read the previous response.
+    /// Shards to report as served by this node. Accumulates until the peer has read the previous response.
     served: BTreeSet<ShardId>,
     not_served: BTreeSet<ShardId>,
     appended: BTreeSet<Lane>,

@@ -48,7 +48,7 @@ impl RowBacklog {
         Self { frames: VecDeque::new(), max_frame_bytes }
     }
 
-    /// Adds the rows of a change.
+    /// Queues the rows of one state change, in a single frame if they fit.
     pub fn add(&mut self, change: Vec<StateRow>) {
         if change.is_empty() {
             return;

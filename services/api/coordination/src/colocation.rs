@@ -9,7 +9,8 @@ use meridian_types::Timestamp;
 /// The catalog keeps only this many earlier partition counts.
 const MAX_COUNT_HISTORY: usize = 16;
 
-/// A partition increase that the group has not yet committed past.
+/// An increase of a stream's partition count. It is pending until the group has committed all events published before
+/// it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PartitionIncrease {
     /// The partition count before the increase.
@@ -43,7 +44,7 @@ impl Colocation {
         self.oldest().map_or(self.partitions, |increase| increase.old_count)
     }
 
-    /// Records the increases since the last call.
+    /// Records the increases of the stream's partition count since the last call.
     pub(crate) fn record_increases(&mut self, partitions: u32, previous_counts: &[u32], now: Timestamp) {
         if partitions <= self.partitions {
             return;
@@ -56,7 +57,8 @@ impl Colocation {
         self.pending.extend(new_counts.map(|&old_count| PartitionIncrease { old_count, observed_at: now }));
     }
 
-    /// Returns the number of units, or `None` if each partition is assigned separately.
+    /// Returns the number of units (sets of partitions that must go to one member), or `None` if each partition is
+    /// assigned separately.
     pub(crate) fn units(&self) -> Option<u32> {
         if self.oldest()?.old_count <= self.forgotten_below {
             return Some(1);
@@ -69,7 +71,7 @@ impl Colocation {
         self.pending.first().copied()
     }
 
-    /// Removes an increase that the group has committed past.
+    /// Removes a partition increase once the group has committed all events published before it.
     pub fn complete(&mut self, increase: PartitionIncrease) {
         self.pending.retain(|pending| *pending != increase);
     }

@@ -25,7 +25,7 @@ pub struct CompactionPlan {
 }
 
 impl CompactionPlan {
-    /// Counts the next row.
+    /// Adds the next scanned row to the plan. Rows must come in key order.
     pub fn add(&mut self, row: &StateRow, is_stream_deleted: impl Fn(StreamId) -> bool) {
         self.total_rows += 1;
         // A group's main row sorts before its other rows.
@@ -44,7 +44,7 @@ impl CompactionPlan {
         self.deleted.iter().cloned().collect()
     }
 
-    /// Marks a group's tombstone as obsolete. Call it once no other log has the group.
+    /// Marks a deleted group's tombstone as obsolete. Call it once no other region's log has rows of the group.
     pub fn drop_tombstone(&mut self, id: &GroupId) {
         self.retained_rows -= usize::from(self.deleted.remove(id));
     }

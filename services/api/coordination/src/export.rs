@@ -19,8 +19,8 @@ pub fn skipped_at_start(group: &v1::StoredGroup) -> Vec<v1::OffsetRange> {
     start.lanes().map(|(lane, next)| range(lane, 0, next.0)).collect()
 }
 
-/// Adds the events that a consumer group has handled, given all its position rows. A commit may lie before the group's
-/// start.
+/// Adds the offset ranges that a consumer group has handled to `state`, given all its position rows. A committed offset
+/// overrides the group's start position even if it is lower.
 pub fn add_positions(state: &mut v1::GroupState, id: &GroupId, group: &v1::StoredGroup, rows: &[StateRow]) {
     let mut cursor = Cursor::from_bytes(&group.start).unwrap_or_else(|_| Cursor::start(id.stream));
     for row in rows {
@@ -37,7 +37,8 @@ pub fn add_positions(state: &mut v1::GroupState, id: &GroupId, group: &v1::Store
     state.handled.extend(cursor.lanes().map(|(lane, next)| range(lane, 0, next.0)));
 }
 
-/// Adds the events that one row of a queue marks as settled or lost. Returns `None` if the row is of another term.
+/// Adds the events that one row of a queue marks as settled or lost. Returns `None` if the row was written under
+/// another `term` (ownership generation) of the group.
 pub fn add_settled(state: &mut v1::GroupState, id: &GroupId, term: u64, row: &StateRow) -> Option<()> {
     let stored = v1::StoredSettled::decode(&row.value[..]).ok().filter(|row| row.term == term)?;
     let (partition, rest) = row.key.strip_prefix(&id.settled_prefix()[..])?.split_first_chunk::<4>()?;
@@ -57,7 +58,8 @@ pub fn add_settled(state: &mut v1::GroupState, id: &GroupId, term: u64, row: &St
     Some(())
 }
 
-/// Decodes the jobs in one row of a queue. Returns `None` if the row is invalid or of another term.
+/// Decodes the jobs in one row of a queue. Returns `None` if the row is invalid or was written under another `term`
+/// (ownership generation) of the group.
 pub fn jobs(term: u64, row: &StateRow) -> Option<Vec<v1::StoredJob>> {
     v1::StoredJobs::decode(&row.value[..]).ok().filter(|row| row.term == term).map(|row| row.jobs)
 }

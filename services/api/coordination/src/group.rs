@@ -29,7 +29,8 @@ pub struct Now {
 #[derive(Clone, Copy)]
 pub struct LogTime<'a> {
     pub now: Now,
-    /// Returns the HLC of a partition's last event. Unlike the wall clock, it never goes back.
+    /// Returns the HLC (hybrid logical clock time) of a partition's last event. Unlike the wall clock, an HLC never
+    /// goes back.
     pub last_hlc: &'a dyn Fn(Partition) -> Hlc,
 }
 
@@ -59,7 +60,7 @@ pub struct Heartbeat {
     pub instance: String,
     pub host: String,
     pub session_timeout: Duration,
-    /// The partitions that the member still holds.
+    /// The partitions that the member is still consuming or has not yet released.
     pub partitions_held: BTreeSet<Partition>,
     /// The last generation that the member received, or 0 if it has received none.
     pub generation: u64,
@@ -75,7 +76,7 @@ pub struct HeartbeatOutcome {
     pub joined: bool,
 }
 
-/// Error for a member that another process with the same instance id has replaced.
+/// Error for a member that was replaced by another process with the same instance id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fenced {
     pub by: Arc<str>,
@@ -103,9 +104,11 @@ pub struct Ownership {
     revoked_at: Option<Instant>,
     /// Time at which the revocation was cancelled. The owner may still be releasing the partition.
     revoke_cancelled_at: Option<Instant>,
-    /// Events stored before this HLC may already have been handled by a member that was lost without leaving.
+    /// Events stored before this HLC may be redeliveries, because a previous owner disappeared without leaving the
+    /// group.
     pub redelivered_before: Hlc,
-    /// Events stored before this HLC may also be handled in a rival region. Zero while there are no rivals.
+    /// Events stored before this HLC may also be handled by another region that serves the group. Zero while no other
+    /// region may be serving it.
     contested_before: Hlc,
 }
 
@@ -140,7 +143,8 @@ pub struct Commit<'a> {
     /// The member's partitions, each with the epoch in which it was assigned.
     pub owned_epochs: &'a [(Partition, u64)],
     pub cursor: &'a Cursor,
-    /// Metadata by lane. A lane of `cursor` without an entry loses its previous note.
+    /// Opaque metadata (a note) to store with each lane's position. A lane of `cursor` without an entry loses its
+    /// previous note.
     pub notes: &'a BTreeMap<Lane, String>,
     /// Whether positions may decrease. If not, a lower position is ignored, because commits can arrive out of order.
     pub allow_rewind: bool,
@@ -163,7 +167,7 @@ pub struct AssignedPartition {
     pub epoch: u64,
     pub is_revoked: bool,
     pub redelivered_before: Hlc,
-    /// A region whose events may all be redelivered.
+    /// Another region that may also have served the group, so that any event from that region may be a redelivery.
     pub redelivered_region: Option<RegionId>,
 }
 
@@ -171,7 +175,7 @@ pub struct AssignedPartition {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Group {
     pub term: u64,
-    /// Lower bound of [`Group::rank`].
+    /// Lower bound of [`Group::effective_term`], set when a regional group becomes global.
     pub min_term: u64,
     pub is_global: bool,
     /// Whether requests to delete the group or its stream are rejected.
@@ -184,12 +188,12 @@ pub struct Group {
     /// Assignment state, indexed by partition.
     pub ownership: Vec<Ownership>,
     pub positions: BTreeMap<Partition, Positions>,
-    /// Total size of all commit notes.
+    /// Total size of the metadata (notes) committed with the positions.
     pub note_bytes: usize,
-    /// The previously active region, until it confirms that it has stopped.
+    /// The region from which this region took the group over, until it confirms that it has stopped serving the group.
     pub taken_from: Option<RegionId>,
-    /// Regions that may also be serving the group, because they are unreachable or disagree. Not stored: each
-    /// coordinator queries them again.
+    /// Other regions that may also be serving the group, because they are unreachable or consider it active elsewhere.
+    /// Not stored, because each coordinator queries the regions again.
     rival_regions: BTreeSet<RegionId>,
     /// Set if the group is a work queue. A queue has no members, and its coordinator leases the events.
     pub queue: Option<Settings>,
@@ -221,14 +225,16 @@ impl Group {
         }
     }
 
-    /// The term by which the group's row is compared with the rows of other regions.
+    /// Returns the term (ownership generation) that decides which region's stored copy of the group is newest.
     pub fn rank(&self) -> u64 {
         self.term.max(self.min_term)
     }
 
-    /// Makes a regional group global. `highest_term` is the highest term under which another region has stored a group of this name.
+    /// Makes a regional group global. `highest_term` is the highest term (ownership generation) under which another
+    /// region has stored a group of this name.
     ///
-    /// The term stays, because the stored positions and a queue's leases are valid only in their term.
+    /// Raises `min_term` instead of `term`, because stored positions and leases are valid only in the term that wrote
+    /// them.
     pub fn make_global(&mut self, highest_term: u64) {
         (self.is_global, self.min_term) = (true, highest_term + 1);
         self.generation += 1;
@@ -296,8 +302,8 @@ impl Group {
         if previous.is_none_or(|old_generation| old_generation.session_timeout != session_timeout) {
             self.generation = old_generation + 1;
         }
-        // A delayed heartbeat omits partitions that were assigned since it was sent, and the member may be reading
-        // those.
+        // Only an up-to-date heartbeat releases partitions, because a delayed one omits partitions that the member has
+        // since been assigned and may be reading.
         let is_up_to_date = (changed_generation..=old_generation).contains(&generation);
         for (partition, ownership) in (0..).map(Partition).zip(&mut self.ownership) {
             let is_revoked =
@@ -341,7 +347,8 @@ impl Group {
         self.rebalance(partitions, now, old_generation)
     }
 
-    /// Activates the group in this region in place of `from`, whose last commits may not have been replicated here.
+    /// Activates the group in this region in place of `previous_region`, whose last commits may not have been
+    /// replicated here.
     pub fn take_over(&mut self, from: RegionId, partitions: u32, log_time: LogTime<'_>) {
         self.term = self.rank() + 1;
         (self.taken_from, self.rival_regions) = (Some(from), BTreeSet::from([from]));
@@ -355,8 +362,8 @@ impl Group {
 
     /// Applies the other regions' votes on a global group. Returns whether the group must be persisted.
     pub fn on_region_votes(&mut self, votes: &BTreeMap<RegionId, RegionVote>, log_time: LogTime<'_>) -> bool {
-        // Another active region handles events of every origin, while a disconnected region handles only the events
-        // that it has.
+        // If any region considers the group active elsewhere, events of every origin may be handled twice. An
+        // unreachable region can handle only the events that it already has.
         let is_denied = votes.values().any(|vote| *vote == RegionVote::Denies);
         let rival_regions = votes.iter().filter(|(_, vote)| is_denied || **vote == RegionVote::Unreachable);
         let rival_regions: BTreeSet<RegionId> = rival_regions.map(|(region, _)| *region).collect();
@@ -381,7 +388,7 @@ impl Group {
         true
     }
 
-    /// Resets the group to `start` under a new term.
+    /// Discards the committed positions and restarts the group at `start`, under a new term (ownership generation).
     pub fn reset_to(&mut self, start: Cursor) {
         self.term = self.rank() + 1;
         self.generation += 1;
@@ -467,7 +474,8 @@ impl Group {
     /// Returns a member's partitions in ascending order.
     pub fn assignment(&self, member: &str) -> Vec<AssignedPartition> {
         let others: BTreeSet<RegionId> = self.rival_regions.iter().copied().chain(self.taken_from).collect();
-        // An assignment can name only one region. With several, all events are marked as possibly redelivered.
+        // An assignment can name only one other region that may serve the group. With several, mark all events as
+        // possibly redelivered.
         let (min_bound, redelivered_region) =
             if others.len() > 1 { (Hlc(u64::MAX), None) } else { (Hlc::ZERO, others.first().copied()) };
         let ownership = (0..).map(Partition).zip(&self.ownership);
@@ -486,8 +494,8 @@ impl Group {
             .collect()
     }
 
-    /// Whether a member's assignment is unchanged since `generation`. A future generation comes from a log whose tail
-    /// this region has lost, and is never current.
+    /// Whether a member's assignment is unchanged since `generation`. Returns `false` for a generation newer than the
+    /// group's, which can occur if this region lost the end of its log.
     pub fn is_assignment_current(&self, member: &str, generation: u64) -> bool {
         (1..=self.generation).contains(&generation)
             && self.members.get(member).is_some_and(|member| member.changed_generation <= generation)
@@ -566,7 +574,7 @@ impl Group {
         }
         self.generation = self.generation.max(old_generation + 1);
         if has_new_partitions {
-            // The members' subscriptions wait until they name the new partition count.
+            // Notify every member, because its subscription pauses until its assignment has the new partition count.
             self.members.values_mut().for_each(|member| member.changed_generation = self.generation);
         }
         let ids: Vec<Arc<str>> = self.members.keys().cloned().collect();
@@ -601,7 +609,7 @@ impl Group {
     }
 }
 
-/// The state of partitions that are assigned together. A member must read all of them or none.
+/// The state of a unit: a set of partitions that may share event keys, so that one member must read all of them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum UnitState {
     Free,
@@ -613,7 +621,7 @@ enum UnitState {
 }
 
 impl UnitState {
-    /// Returns the state of the partitions that are congruent to `first` modulo `units`.
+    /// Returns the state of the partitions that are congruent to `first_partition` modulo `units`.
     fn compute(ownership: &[Ownership], first: usize, units: usize, now: Now) -> Self {
         let mut partitions = ownership.iter().skip(first).step_by(units);
         let Some(owner) = partitions.clone().find_map(|ownership| ownership.owner.as_ref()) else {

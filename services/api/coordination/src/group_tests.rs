@@ -248,7 +248,7 @@ proptest! {
     fn preserves_key_order_across_partition_increases(first in 1..7_u32, steps in increase_steps()) {
         let (mut fixture, mut previous_counts, names) = (Fixture::new(first), Vec::new(), ["a", "b", "c"]);
         let mut views: [MemberView; 3] = Default::default();
-        // Each unhandled event's key hash and the partition count at its time, oldest first.
+        // For each unhandled event, oldest first: its key hash and the partition count when it was published.
         let mut backlog: Vec<(u32, u32)> = Vec::new();
         for step in steps {
             match step {

@@ -50,7 +50,8 @@ pub fn check_delay(millis: u64, field: &str) -> Result<(), String> {
     Err(format!("invalid value {millis} for {field}: expected at most {MAX_DELAY_MS} (15 min)"))
 }
 
-/// The default dead-letter stream. The queue's part has no dots, so queues of different streams never get the same name.
+/// Returns a queue's default dead-letter stream name. Dots in the queue name become underscores, so that queues of
+/// different streams never get the same name.
 pub fn default_dead_letter_stream(stream: &StreamName, queue: &str) -> String {
     legacy_dead_letter_stream(stream, &queue.replace('.', "_"))
 }

@@ -152,7 +152,7 @@ impl Group {
         row(id.group_key(), &stored)
     }
 
-    /// The row of a partition's positions.
+    /// Encodes a partition's committed positions as a row. Returns `None` if the partition has no commit.
     pub fn positions_row(&self, id: &GroupId, partition: Partition) -> Option<StateRow> {
         let positions = self.positions.get(&partition)?;
         let lane = |(origin, next): (&Origin, &Offset)| v1::StoredPosition {

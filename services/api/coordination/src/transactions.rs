@@ -26,7 +26,7 @@ pub const KEY_PREFIX: [u8; 1] = [5];
 pub const COORDINATOR_GROUP: &str = "transactions";
 /// Maximum length of a transactional id.
 pub const MAX_ID_BYTES: usize = 512;
-/// Matches Kafka's `transaction.max.timeout.ms`. The next constant matches `transactional.id.expiration.ms`.
+/// Default limit on a transaction's timeout. Matches Kafka's `transaction.max.timeout.ms`.
 const MAX_TIMEOUT_MS: u32 = 15 * 60_000;
 const ID_EXPIRY_MS: u64 = 7 * 24 * 3_600_000;
 /// Maximum number of idle ids per tenant. Beyond it, the id that has been idle longest is evicted.
@@ -34,7 +34,7 @@ const MAX_IDLE_IDS: usize = 100_000;
 const MAX_ROW_BYTES: usize = 1 << 20;
 /// Limit on the total size of a coordinator's open transactions.
 const MAX_OPEN_BYTES: usize = 64 << 20;
-/// One tenant's share of `MAX_OPEN_BYTES`, so that it cannot block the transactions of other tenants.
+/// One tenant's share of `MAX_OPEN_TRANSACTION_BYTES`, so that it cannot block the transactions of other tenants.
 const MAX_TENANT_OPEN_BYTES: usize = MAX_OPEN_BYTES / 4;
 /// Size limit of a response that lists transactions.
 const MAX_LIST_BYTES: usize = 2 << 20;
@@ -72,7 +72,7 @@ pub struct Transactions {
     open: BTreeMap<TransactionKey, (Instant, usize)>,
     /// Decided transactions, and whether a task has been started to complete each.
     ending: BTreeMap<TransactionKey, bool>,
-    /// Each tenant's remaining ids, ordered by last use.
+    /// Each tenant's transactional ids that have no transaction in progress, ordered by last use.
     idle: BTreeMap<TenantId, BTreeSet<(u64, String)>>,
     /// Batches reported once as open in a lane outside their producer's transaction: producer, stream, partition and
     /// offset.
@@ -108,7 +108,8 @@ impl Transactions {
         self.ending.contains_key(key)
     }
 
-    /// Makes an id available to others if its owner is no longer valid. The id's next change stores that.
+    /// Lets other principals use a transactional id if its owner is no longer valid. This is persisted with the id's
+    /// next change.
     pub fn release_unless(&mut self, key: &TransactionKey, is_valid: impl FnOnce(&str) -> bool) {
         if let Some(stored) = self.by_id.get_mut(key).filter(|stored| !is_valid(&stored.owner)) {
             stored.owner.clear();
@@ -183,7 +184,7 @@ impl Transactions {
                 State::Committing | State::Aborting => return Err(Refusal::Ending),
                 State::Unspecified | State::Committed | State::Aborted => {}
             }
-            // One epoch is reserved for a forced abort.
+            // Reuse the producer id only while one more epoch remains for a forced abort.
             if current.epoch + 1 < i32::from(i16::MAX) {
                 next = TransactionProducer { epoch: current.epoch + 1, ..current };
             }
@@ -233,8 +234,7 @@ impl Transactions {
     ) -> Result<(), Refusal> {
         match stored.state() {
             State::Committing | State::Aborting => return Err(Refusal::Ending),
-            // Positions follow the request that adds their group. These arrived late, and must not start a new
-            // transaction.
+            // Offsets are only sent within an open transaction, so these arrived late and must not start a new one.
             State::Unspecified | State::Committed | State::Aborted if !add.positions.is_empty() => {
                 return Err(Refusal::WrongState);
             }
@@ -440,7 +440,8 @@ impl Transactions {
         std::mem::take(&mut self.fenced)
     }
 
-    /// Evicts the principal's own oldest id if it has one, so that it cannot evict all ids of others.
+    /// Evicts an idle transactional id if the tenant is at its limit. Prefers the principal's own oldest id, so that
+    /// one principal cannot evict all ids of the others.
     fn evict_if_full(&mut self, tenant: TenantId, principal: &str) {
         let Some(ids) = self.idle.get(&tenant).filter(|ids| ids.len() >= MAX_IDLE_IDS) else { return };
         let oldest_owned = ids.iter().find(|(_, id)| {

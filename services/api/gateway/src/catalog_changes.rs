@@ -13,11 +13,13 @@ use tokio::time::Instant;
 use crate::gateway::Gateway;
 use meridian_transport::metrics::QuotaLabel;
 
-/// Shorter than client timeouts, so that clients receive the reason for a failure. They retry either way.
+/// Timeout for a catalog proposal. It is shorter than client timeouts, so that clients receive the reason for a
+/// failure.
 pub const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a change waits for nodes to confirm it, if the request has no `timeout_ms`.
 pub const DEFAULT_PROPAGATION_TIMEOUT: Duration = Duration::from_secs(3);
-/// Nodes get at least this long to confirm after a slow proposal, unless the call's gRPC deadline comes first.
+/// Minimum time that nodes get to confirm a catalog change after a slow proposal, unless the call's gRPC deadline comes
+/// first.
 const MIN_PROPAGATION_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Gateway {
@@ -57,7 +59,8 @@ impl Gateway {
         let mut unconfirmed = catalog.wait_for_propagation(entries, nodes, confirm_deadline.into_std()).await;
         unconfirmed.remove(&self.local_node().node);
         if adds_lanes && !unconfirmed.is_empty() {
-            // A node that was just cut off answers "not found" until its read lease expires.
+            // Wait for catalog read leases to expire, because until then a node that was just cut off reports the new
+            // partitions as not found.
             tokio::time::sleep_until(confirm_deadline.min(committed_at + catalog.lease_duration())).await;
         }
         Ok((outcome, unconfirmed))

@@ -24,7 +24,7 @@ use meridian_transport::exchange::ResetHandle;
 use meridian_transport::metering::Metering;
 use meridian_transport::revocable_body::RevocableBody;
 
-/// Headers removed from each request, which may be forwarded to another node: connection-level headers and cookies.
+/// Connection-level headers and cookies, which are removed because the request may be forwarded to another node.
 const STRIPPED_HEADERS: [&str; 6] =
     ["connection", "keep-alive", "transfer-encoding", "upgrade", "host", "cookie"];
 
@@ -38,7 +38,7 @@ impl GrpcWebHandler {
         Self(GrpcWebLayer::new().layer(gateway.metering().layer(routes)))
     }
 
-    /// Handles one call from `remote_addr`. `key` is the API key that the session logged in with.
+    /// Handles one call from `remote_addr`. `api_key_id` identifies the API key that the session logged in with.
     pub async fn handle<B>(
         &self,
         mut request: Request<B>,

@@ -16,11 +16,11 @@ use super::lookup::wait_applied;
 use crate::manager::GroupManager;
 use meridian_reads::state_rows::RowQuery;
 
-/// Interval between row counts of the shards that this node leads.
+/// Interval at which the shards that this node leads are checked for group rows to compact.
 const SCAN_INTERVAL: Duration = Duration::from_secs(3600);
 /// Rows that are read and rewritten per step. Other writers to the shard wait for at most one step.
 const PAGE_ROWS: usize = 500;
-/// Maximum number of groups that are looked up in other logs concurrently.
+/// Maximum number of deleted groups that are looked up concurrently in the logs of other regions and incarnations.
 const MAX_CONCURRENT_LOOKUPS: usize = 16;
 
 /// Periodically compacts the group state of the shards that this node leads. Never returns.

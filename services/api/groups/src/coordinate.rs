@@ -43,7 +43,7 @@ use crate::runtime::row_writer::{CommitError, WriteTicket};
 
 /// Maximum number of members per group. Every membership change writes the full member list to the log.
 const MAX_MEMBERS: usize = 1000;
-/// Long-poll limit for global groups, because other regions are checked only between responses.
+/// Longest long poll for a global group. It is short because other regions are checked only between responses.
 const MAX_GLOBAL_WAIT: Duration = Duration::from_secs(1);
 
 /// The context of one request to a group on its coordinator.
@@ -248,7 +248,8 @@ impl GroupCall<'_> {
             group.on_region_votes(&stances, LogTime { now, last_hlc: &last_hlc });
             self.apply_partition_increase(group);
             group.resume(self.partitions, now);
-            // Write the group's row last: once it is in this log, the other rows are no longer looked up elsewhere.
+            // Write the group's own row last, because once it is in this log, its other rows are no longer looked up
+            // in other logs.
             self.coordinator.persist_queue(&self.id, &mut state);
             if record.shard == leader.id {
                 self.coordinator.persist_group(&self.id, &mut state, &self.cell);
@@ -300,7 +301,7 @@ impl GroupCall<'_> {
         }
     }
 
-    /// Starts the task that ends the colocation of added partitions, if the group needs one.
+    /// Starts the task that lets a group spread newly added partitions over its members, if that task is needed.
     fn watch_colocation(&self, group: &mut Group) {
         if group.members.len() > 1 && group.colocation.oldest().is_some() && !group.colocation.is_watched {
             group.colocation.is_watched = true;
@@ -421,7 +422,7 @@ impl GroupCall<'_> {
         let deadline = tokio::time::Instant::now() + if is_global { wait.min(MAX_GLOBAL_WAIT) } else { wait };
         let mut catalog = self.manager.catalog().watch_applied();
         loop {
-            // Mark both as seen before reading the state, so that no later change is missed.
+            // Mark the group and catalog watches as seen before reading the state, so that no later change is missed.
             changed.borrow_and_update();
             catalog.borrow_and_update();
             let (response, ticket) = {
@@ -492,8 +493,8 @@ impl GroupCall<'_> {
             cursor: group.cursor(|partition| partitions.contains(&partition)).to_bytes().into(),
             next_within_ms: heartbeat_interval_ms(timeout, group.is_global),
             active_region: String::new(),
-            // The count that this assignment was made for. The stream may have gained partitions since the request
-            // arrived.
+            // The partition count that this assignment was made for. The stream may have gained partitions since the
+            // request arrived.
             stream_partitions: group.ownership.len() as u32,
         }
     }
@@ -541,7 +542,8 @@ impl GroupCall<'_> {
         Ok(v1::CreateGroupResponse { group: Some(group), existed: true })
     }
 
-    /// Adds the replicated settings and progress to what a standby region knows while the active one is unreachable.
+    /// Fills in a group's settings and progress from the mirrored log. A standby region uses this while the active
+    /// region is unreachable.
     async fn with_replicated_state(&self, group: v1::Group) -> v1::Group {
         let Ok(Some(record)) = self.manager.find_group(&self.id).await else { return group };
         let rows =
@@ -753,7 +755,8 @@ impl GroupCall<'_> {
             let group = self.require_unused(&mut state, "delete")?;
             let (term, is_global) = (group.rank(), group.is_global);
             (state.group, state.queue_state, state.term) = (None, None, term);
-            // Write the tombstone first: a group that lost only its positions would start over.
+            // Write the tombstone first, because a group that lost only its positions would restart from the
+            // beginning.
             let mut rows = vec![tombstone(&self.id, term, is_global)];
             rows.extend(dependent_keys.into_iter().map(|key| StateRow { key, value: Bytes::new() }));
             state.ticket = self.coordinator.writer.enqueue(rows);
@@ -814,7 +817,8 @@ fn with_queue_details(group: v1::Group, queue: &Queue, manager: &GroupManager) -
     }
 }
 
-/// Global groups use a short interval, so that members learn quickly when another region may be active too.
+/// Returns the heartbeat interval for members. It is short for global groups, so that members learn quickly when
+/// another region may be active too.
 fn heartbeat_interval_ms(session_timeout: Duration, is_global: bool) -> u64 {
     millis(if is_global { MAX_GLOBAL_WAIT.min(session_timeout / 3) } else { session_timeout / 3 })
 }

@@ -68,7 +68,7 @@ pub(crate) fn parse_group_name(name: &str) -> Result<StreamName, ApiError> {
         | NameError::TooLong { kind, .. }
         | NameError::Character { kind, .. }
         | NameError::Start { kind, .. }) = &mut error;
-        // Otherwise the message refers to a stream and treats the part before a slash as a tenant.
+        // Relabel the error, or its message would refer to a stream and treat the part before a slash as a tenant.
         *kind = "group";
         let message = match group_ids::name_of(name) {
             Ok(escaped) => format!("{error}; in Meridian, the Kafka group with this id is named {escaped}"),

@@ -105,7 +105,7 @@ async fn read_replica_rows(
     rows.map(|(_, rows)| rows).ok_or_else(|| manager.reads().shard_unreachable(shard))
 }
 
-/// Returns the queue's record for each stream that holds its dead letters, in stream order.
+/// Returns the queue's saved state for each stream that holds its dead letters, in stream order.
 async fn read_dead_letter_records(
     manager: &GroupManager,
     id: &GroupId,
@@ -125,7 +125,7 @@ async fn read_dead_letter_records(
         dead_letter_record.count > 0
             && manager.catalog().state().stream(dead_letter_record.redrive_cursor.stream).is_some()
     });
-    // Rows of early releases do not name their lanes.
+    // Add the default lane, because rows written by early releases do not list their lanes.
     dead_letter_records.iter_mut().for_each(|dead_letter_record| {
         dead_letter_record.end.advance(shard.origin, Partition(0), Offset::ZERO)
     });

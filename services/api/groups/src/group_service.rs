@@ -191,7 +191,7 @@ impl GroupApi {
     async fn update(&self, request: v1::UpdateGroupRequest) -> Result<v1::UpdateGroupResponse, ApiError> {
         self.0.check_ready()?;
         let ResolvedGroup { id, .. } = self.resolve(request.stream.as_ref(), &request.group).await?;
-        // Only a real change raises the feature level, which ends the possibility of a downgrade.
+        // Raise the feature level only for a real change, because raising it rules out a downgrade.
         let current =
             match self.0.call_coordinator(&id, Vec::new(), Ask::Get(v1::GetGroupRequest::default())).await? {
                 Answer::Group(response) => response.group.unwrap_or_default(),
@@ -372,8 +372,8 @@ impl GroupApi {
             start if start.is_empty() => Cursor::start(row.id),
             start => parse_cursor(&row, &start)?,
         };
-        // Redriven dead letters lie before the cursor, and a reset discards them. A reset to the start delivers them
-        // all again.
+        // Count redriven dead letters as skipped, because a reset discards them. The exception is a reset to the
+        // start, which delivers them again.
         let redriven =
             match self.0.call_coordinator(&id, Vec::new(), Ask::Get(v1::GetGroupRequest::default())).await {
                 Ok(Answer::Group(response)) if after.lanes().any(|(_, next)| next.0 > 0) => {

@@ -35,7 +35,7 @@ pub(crate) async fn exchange(
     Ok(v1::StoredKafkaMembership::default())
 }
 
-/// Reads a row once all earlier writes are applied.
+/// Reads the stored membership once all earlier writes are applied.
 async fn read(
     manager: &GroupManager,
     coordinator: &Coordinator,

@@ -65,7 +65,7 @@ impl GroupManager {
         Ok((by_partition, total))
     }
 
-    /// Returns the time before which this region's expired events were stored. `None` if the region also limits the
+    /// Returns the time before which this region has expired the stream's events. `None` if the region also limits the
     /// stream's size.
     fn retention_cutoff(&self, row: &StreamRow) -> Option<Timestamp> {
         let retention = self.catalog().state().retention_policy(row.id, self.host().local_origin().region);

@@ -37,16 +37,16 @@ impl GroupRecord {
         (self.term(), Reverse(region), self.shard.origin)
     }
 
-    /// The term by which this row is compared with others.
+    /// The group's term (its ownership generation), by which its records in different logs are compared.
     pub fn term(&self) -> u64 {
         self.stored.term.max(self.stored.min_term)
     }
 }
 
-/// Returns the term that a global group must exceed. Otherwise the row of a deleted regional group would hide it in
-/// that region.
+/// Returns the term (ownership generation) that a new global group must exceed, so that the row of a deleted regional
+/// group cannot hide it.
 ///
-/// The regions' replies cover rows that have not been mirrored yet.
+/// `replies` covers rows that have not been mirrored yet.
 pub(super) fn highest_term(
     same_name_groups: &BTreeMap<RegionId, GroupRecord>,
     replies: &RegionStatuses,
@@ -99,8 +99,8 @@ impl GroupManager {
         }
     }
 
-    /// Returns whether another log has the group as not deleted, so that its tombstone must be retained. An unreachable
-    /// log counts as having it.
+    /// Returns whether another region's or incarnation's log still has the group, so that its tombstone must be
+    /// retained. An unreachable log counts as having it.
     pub(super) async fn is_in_other_logs(&self, id: &GroupId) -> Result<bool, ApiError> {
         let (others, unreachable) = self.find_in_other_logs(id).await?;
         Ok(unreachable.is_some() || others.iter().any(|record| !record.stored.deleted))
@@ -139,7 +139,7 @@ impl GroupManager {
         let (others, home) = (self.other_shards(id), self.host().local_origin().region);
         let rows = self.reads().read_rows(others.clone(), &group_row_query(id)).await?;
         let responded: Vec<ShardId> = rows.iter().map(|(shard, _)| *shard).collect();
-        // No node has a mirror of a newly added region yet.
+        // A shard without replicas belongs to a newly added region, so it does not count as unreachable.
         let is_unreachable =
             |shard: &ShardId| !responded.contains(shard) && !self.region().holders(*shard).members.is_empty();
         // Groups with the same name in two regions are distinct unless their scope is global.

@@ -1,4 +1,4 @@
-//! The state of the group service. Its methods are in the files of their subjects.
+//! Defines `GroupManager`, the shared state of the group service. Other modules add its methods.
 
 use std::ops::Deref;
 
@@ -18,7 +18,8 @@ struct State {
     transaction_log: TransactionLog,
 }
 
-/// Coordinates the groups, queues and transactions of this node, and forwards requests for the others. Cheap to clone.
+/// Coordinates the groups, queues and transactions of the shards that this node leads, and forwards other requests.
+/// Cheap to clone.
 #[derive(Clone)]
 pub struct GroupManager {
     gateway: Gateway,
@@ -37,7 +38,7 @@ impl GroupManager {
         Self { gateway, state: ErasedArc::new(state) }
     }
 
-    /// See [`Gateway::as_node`].
+    /// Returns a manager for the node's own work, which needs no permission and is not audited.
     pub fn as_node(&self) -> Self {
         self.with_gateway(self.gateway.as_node())
     }

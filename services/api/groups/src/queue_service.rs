@@ -62,7 +62,7 @@ impl QueueApi {
                 .and_then(|group| group.queue)
                 .is_some_and(|existing| existing.dead_letters == old)
         {
-            // A queue that was created with the former default keeps it.
+            // A queue created with the former default dead-letter stream name keeps that name.
             if requested.dead_letters.is_empty() {
                 requested.dead_letters.clone_from(&old);
             }
@@ -98,7 +98,8 @@ impl QueueApi {
         }
     }
 
-    /// Keeps a worker in the region of its regional queue: anywhere else it would start another queue, and repeat the stream's history.
+    /// Rejects a worker outside the region of its regional queue, because it would start a second queue there and
+    /// repeat the stream's history.
     ///
     /// # Errors
     /// NOT_LEADER, so that the client tries its other endpoints.

@@ -27,7 +27,8 @@ const REMOTE_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// If a region has not responded after this delay, the query is also relayed through the other regions.
 const RELAY_DELAY: Duration = Duration::from_millis(300);
 
-/// Detail of GROUP_NOT_FOUND between regions: the term of the deleted group. Nodes before release 0.3.0 omit it.
+/// The GROUP_NOT_FOUND error detail that carries a deleted group's term (ownership generation) between regions. Nodes
+/// before release 0.3.0 omit it.
 pub(super) const DELETED_TERM: &str = "deleted_term";
 
 /// Another region's report on a group.
@@ -35,7 +36,7 @@ pub(crate) struct RemoteGroupStatus {
     /// Whether the group is active in the reporting region.
     pub is_active: bool,
     pub group: v1::Group,
-    /// The term of a group that the region has deleted. `group` is empty then.
+    /// The group's last term (ownership generation), if the region has deleted the group. `group` is then empty.
     pub deleted_term: Option<u64>,
 }
 

@@ -10,8 +10,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use v1::transaction_response::Refusal;
 
-/// Each id and reason is logged once per window, and the lines per window are capped, because clients retry
-/// immediately.
+/// Period in which each transactional id and reason is logged only once, because rejected clients retry immediately.
 const DEDUP_WINDOW: Duration = Duration::from_secs(60);
 const MAX_LINES_PER_WINDOW: usize = 100;
 

@@ -69,7 +69,8 @@ pub trait Caller: Clone + Send + Sync + 'static {
     /// Returns only the names of the visible streams, which is cheaper than [`Caller::streams`].
     fn stream_names(&self) -> StreamNames;
 
-    /// Returns a key that is equal, across time and clients, only if the visible streams are the same.
+    /// Returns an identifier of the set of streams that the client may see. Equal values mean equal sets, across time
+    /// and clients.
     fn view_key(&self) -> ViewKey;
 
     /// Looks up a stream by name. A name unknown to this node is checked again with the catalog.
@@ -201,7 +202,7 @@ pub struct ClusterInfo {
     pub local_node: NodeId,
     /// The nodes of this region that have a Kafka listener, including this one, sorted by ID.
     pub brokers: Vec<Broker>,
-    /// This region.
+    /// The name of this node's region.
     pub region: RegionName,
     /// All regions, including this one.
     pub regions: Vec<RegionName>,
@@ -216,7 +217,7 @@ pub struct ClusterInfo {
 pub struct StreamNames {
     /// The streams that the client may see.
     pub streams: Vec<StreamName>,
-    /// The names of the streams' other [`WriterRegion`]s.
+    /// The names of the other regions that write to these streams.
     pub other_regions: Vec<RegionName>,
 }
 
@@ -260,9 +261,9 @@ pub struct TopicRules {
     pub is_compacted: bool,
     /// `compression.type`. `None` if batches keep the producer's codec.
     pub codec: Option<Codec>,
-    /// `message.timestamp.before.max.ms`
+    /// How far in the past an event's timestamp may be (`message.timestamp.before.max.ms`).
     pub max_past_ms: Option<u64>,
-    /// `message.timestamp.after.max.ms`
+    /// How far in the future an event's timestamp may be (`message.timestamp.after.max.ms`).
     pub max_future_ms: Option<u64>,
 }
 

@@ -160,7 +160,7 @@ mod tests {
 
     #[test]
     fn handles_exactly_the_advertised_apis() {
-        // The listener handles these itself, because they precede authentication.
+        // The listener handles these APIs itself, because they precede authentication.
         let pre_auth = [ApiKey::ApiVersions, ApiKey::SaslHandshake, ApiKey::SaslAuthenticate];
         let handled: BTreeSet<i16> = HANDLED.iter().chain(&pre_auth).map(|key| *key as i16).collect();
         let keys: BTreeSet<i16> = api_versions().api_keys.iter().map(|api| api.api_key).collect();

@@ -1,5 +1,5 @@
 //! An in-memory backend for tests, with a local region `us` and a remote region `eu`. Tests can append to the lanes of
-//! either, and handle `meridian.v1` calls with [`FakeBackend::on`].
+//! either, and register RPC handlers with [`FakeBackend::on`].
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -29,7 +29,7 @@ pub(crate) const REMOTE_ORIGIN: Origin = Origin::first(RegionId(2));
 /// The node that handles the requests.
 pub(crate) const LOCAL_NODE: NodeId = NodeId(1);
 
-/// The path that [`FakeBackend::called`] lists for [`Caller::transact`].
+/// The path that [`FakeBackend::calls`] lists for [`Caller::send_transaction_request`].
 pub(crate) const TRANSACT_PATH: &str = "transact";
 
 type Handler = Arc<dyn Fn(&[u8]) -> Result<Vec<u8>, ApiError> + Send + Sync>;
@@ -158,7 +158,7 @@ impl FakeBackend {
         self.set_handler(R::PATH, handler);
     }
 
-    /// Sets the handler of [`Caller::transact`]. Without one, there are no transactions.
+    /// Sets the handler of [`Caller::send_transaction_request`]. Without one, there are no transactions.
     pub fn on_transaction(
         &self,
         handler: impl Fn(v1::TransactionRequest) -> Result<v1::TransactionResponse, ApiError>
@@ -178,7 +178,7 @@ impl FakeBackend {
         self.0.cluster.lock().handlers.insert(path, Arc::new(answer));
     }
 
-    /// Returns the paths called so far, in order.
+    /// Returns the RPC paths called so far, in order.
     pub fn calls(&self) -> Vec<&'static str> {
         self.0.cluster.lock().calls.clone()
     }

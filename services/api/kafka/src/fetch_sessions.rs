@@ -12,7 +12,8 @@ use kafka_protocol::messages::fetch_response::PartitionData;
 use meridian_types::limits::NAME_BYTES;
 use uuid::Uuid;
 
-/// A client with more partitions, or with an over-long topic name, fetches without a session.
+/// Maximum partitions in a fetch session. A client with more, or with an over-long topic name, fetches without a
+/// session.
 const MAX_PARTITIONS: usize = 5_000;
 
 /// Epoch of a request that starts a session.
@@ -24,7 +25,7 @@ const FINAL_EPOCH: i32 = -1;
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum TopicRef {
     Name(Arc<str>),
-    /// Used from Fetch version 13.
+    /// A topic id, used from Fetch version 13.
     Id(Uuid),
 }
 
@@ -40,7 +41,7 @@ pub(crate) struct PartitionKey {
 pub(crate) struct FetchParams {
     pub offset: i64,
     pub max_bytes: i32,
-    /// -1 if the client sent no epoch.
+    /// The partition leader epoch that the client knows, or -1 if it sent none.
     pub leader_epoch: i32,
 }
 
@@ -68,8 +69,8 @@ pub(crate) struct PendingFetch {
 enum FetchKind {
     Sessionless,
     Full,
-    /// `epoch` is the session's new epoch. If it differs when the fetch finishes, the client has sent another request
-    /// meanwhile.
+    /// A fetch within an existing session. `epoch` is the session's new epoch; if that has changed when the fetch
+    /// finishes, the client has sent another request meanwhile.
     Incremental {
         id: i32,
         epoch: i32,
@@ -96,7 +97,7 @@ struct FetchSession {
 #[derive(Debug)]
 struct CachedPartition {
     params: FetchParams,
-    /// Partitions are served in ascending order of rank.
+    /// Partitions with lower values are served first.
     rank: u64,
     /// Log start offset and high watermark last sent to the client.
     reported_range: Option<(i64, i64)>,
@@ -159,7 +160,8 @@ impl FetchSessions {
                     partitions: BTreeMap::new(),
                     next_rank: 0,
                 };
-                // Rank all partitions before those that returned data move to the back.
+                // Insert all partitions in request order first, because those that returned data move to the back
+                // below.
                 fetches.iter().for_each(|(key, params)| active.upsert(key.clone(), *params));
                 Some(self.0.insert(active))
             }
@@ -174,7 +176,7 @@ impl FetchSessions {
         };
         let mut included = Vec::new();
         for ((key, _), response) in responses {
-            // A full fetch gets a full response.
+            // A fetch that opens a session returns every partition, changed or not.
             if active.record_response(&key, &response) || kind == FetchKind::Full {
                 included.push((key, response));
             }

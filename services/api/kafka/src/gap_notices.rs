@@ -18,20 +18,22 @@ use meridian_wire::v1::stalled_transaction::State;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// How long a notice waits for the client's offset lookup.
+/// How long a gap notice stays valid for the client's next offset lookup.
 const NOTICE_TTL: Duration = Duration::from_secs(30);
 /// Maximum number of gap notices per node. A client whose notice is dropped reads up to the gap once more.
 const MAX_NOTICES: usize = 16 * 1024;
-/// A transaction is reported to the same client again after this long. A late commit is reported only for an hour, and so only once.
+/// Time before a transaction is reported to the same client again. A late commit is reportable for only an hour, so it
+/// is reported once.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
 const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of transaction notices per node. Further ones are not sent, because an unrecorded notice would fail
 /// every fetch.
 const MAX_TRANSACTION_NOTICES: usize = 64 * 1024;
-/// Only this many bytes of a client id tell clients apart.
+/// Client ids are truncated to this length before they are compared.
 const MAX_CLIENT_ID_BYTES: usize = 128;
 
-/// Address and client id. Some clients fetch and look up offsets on different connections.
+/// Identifies a client by address and client id, because some clients fetch and look up offsets on different
+/// connections.
 type ClientKey = (Option<IpAddr>, Vec<u8>);
 /// End offset and report time of each gap.
 type Notices = HashMap<(ClientKey, Lane), (Offset, Instant)>;
@@ -63,7 +65,7 @@ impl GapNotices {
         Self { node: self.node.clone(), address: Some(address), client_id }
     }
 
-    /// Records that the client got OFFSET_OUT_OF_RANGE, and that the next available offset is `resume`.
+    /// Records that the client got OFFSET_OUT_OF_RANGE, and that the next available offset is `resume_offset`.
     pub fn record_gap(&self, lane: Lane, resume: Offset) {
         let mut gaps = self.node.gaps.lock();
         if gaps.len() >= MAX_NOTICES {
@@ -78,8 +80,8 @@ impl GapNotices {
         (recorded_at.elapsed() < NOTICE_TTL).then_some(resume)
     }
 
-    /// Records these transactions for a client that fetches at `from`. Returns whether any is new to the client and
-    /// must be reported.
+    /// Records stalled or skipped transactions for a client that fetches at `fetch_offset`. Returns whether any is new
+    /// to the client and must be reported.
     pub fn record_transactions(&self, lane: Lane, from: Offset, transactions: &[(State, Offset)]) -> bool {
         let (mut notices, now) = (self.node.transactions.lock(), Instant::now());
         if notices.pruned_at.is_none_or(|at| now - at >= PRUNE_INTERVAL) {
@@ -98,7 +100,7 @@ impl GapNotices {
                     "the consumer is waiting for an open transaction from an unreachable region"
                 }
                 State::Skipped => "the consumer is about to miss a transaction whose outcome is unknown",
-                // The client is about to read those events, so it needs no notice now or later.
+                // The client has yet to read the transaction's events, so it has missed nothing and needs no notice.
                 State::Committed if from <= first => continue,
                 State::Committed => {
                     "a skipped transaction was later committed, so the consumer may have missed its events"

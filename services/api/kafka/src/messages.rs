@@ -106,7 +106,8 @@ impl Buf for BoundedBuf {
         Ok(if exceeds_buffer { INVALID_LENGTH } else { number })
     }
 
-    /// In flexible versions, lengths are varints, and no other field is.
+    /// Rejects a varint that exceeds the remaining bytes. This is safe because only lengths are varints in flexible
+    /// versions.
     fn try_get_u8(&mut self) -> Result<u8, TryGetError> {
         let requested = long_varint(&self.bytes);
         if requested > self.bytes.len() {

@@ -5,7 +5,8 @@ use std::collections::VecDeque;
 use meridian_types::Timestamp;
 use meridian_wire::v1::NodeUsage;
 
-/// The history used for a forecast. A minimum span is needed because volume files are allocated whole and ahead of use.
+/// How far back the samples for a disk-full forecast reach. They must span a minimum time, because volume files are
+/// allocated whole and ahead of use.
 const FORECAST_WINDOW_MS: u64 = 10 * 60_000;
 const MIN_FORECAST_SPAN_MS: u64 = 60_000;
 

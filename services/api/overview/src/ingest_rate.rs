@@ -16,7 +16,7 @@ impl IngestSamples {
     /// Records a sample of all shards on this node.
     pub fn record(&mut self, now: Timestamp, totals: BTreeMap<ShardId, Totals>) {
         self.0.push_back((now, totals));
-        // Keep only one sample that is older than the window.
+        // Keep only one sample that is older than `RATE_WINDOW_MS`, as the start of the measurement.
         while self.0.get(1).is_some_and(|(at, _)| now.0.saturating_sub(at.0) >= RATE_WINDOW_MS) {
             self.0.pop_front();
         }

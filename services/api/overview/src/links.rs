@@ -4,7 +4,7 @@ use meridian_wire::v1::{GetLagResponse, Link, link, world_link};
 
 /// A backlog younger than this plus the round-trip time counts as in flight.
 const IN_FLIGHT_MS: u64 = 1_000;
-/// The history used for a catch-up forecast.
+/// How far back the samples for a catch-up forecast reach.
 const FORECAST_WINDOW_MS: u64 = 60_000;
 const MIN_FORECAST_SPAN_MS: u64 = 5_000;
 

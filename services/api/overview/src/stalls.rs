@@ -19,7 +19,8 @@ const SKIP_RETENTION_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 pub struct StallTracker {
     /// Since when each origin has been unreachable.
     unreachable: BTreeMap<RegionId, Timestamp>,
-    /// The end offset of each blocked lane of those origins, and when it last changed.
+    /// For each lane that an open transaction of an unreachable origin blocks: its end offset, and when that last
+    /// changed.
     blocked: BTreeMap<Lane, (Offset, Timestamp)>,
     /// The stalled and skipped transactions in the shards that this node leads.
     pub report: Vec<v1::StalledTransaction>,
@@ -35,7 +36,8 @@ impl StallTracker {
     ) {
         let since = |region: &RegionId| (*region, self.unreachable.get(region).copied().unwrap_or(now));
         self.unreachable = unreachable.iter().map(since).collect();
-        // A lane that grows has a live origin, whose events arrive through a third region.
+        // Restart a lane's stall timer when its end moves, because its origin is then alive and relaying through a
+        // third region.
         let since = |(lane, end): (Lane, Offset)| {
             let unchanged = self.blocked.get(&lane).copied().filter(|(previous_end, _)| *previous_end == end);
             (lane, unchanged.unwrap_or((end, now)))

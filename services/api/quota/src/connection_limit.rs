@@ -5,8 +5,8 @@
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 
-/// Returns the connection limit of the node at `node_index`. `open` holds each node's connection count, in an order
-/// that all nodes agree on.
+/// Returns the connection limit of the node at `node_index`. `open_count` holds each node's connection count, in an
+/// order that all nodes agree on.
 pub fn node_connection_limit(limit: u64, open: &[u64], node_index: usize) -> u64 {
     let local = open.get(node_index).copied().unwrap_or(0);
     let total = open.iter().fold(0, |total: u64, open| total.saturating_add(*open));

@@ -9,10 +9,11 @@ use std::time::Duration;
 
 use crate::share::RateShare;
 
-/// The resolution of timers.
+/// Shortest throttle time, equal to the resolution of timers.
 const MIN_WAIT: Duration = Duration::from_millis(1);
 
-/// Gives the total number of units refilled by any time. All calls must measure time from the same arbitrary instant.
+/// Computes how many units of a rate limit have been refilled by a given time. All calls must measure time from the
+/// same arbitrary instant.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct RefillClock {
     share: RateShare,
@@ -20,7 +21,8 @@ pub struct RefillClock {
     refilled: f64,
 }
 
-/// A snapshot of a [`RateCounter`]. A caller that waits until it is paid off is not overtaken by later callers.
+/// A snapshot of a [`RateCounter`]. A caller waits only for the usage up to its snapshot, so later callers cannot delay
+/// it.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct UsageMark(f64);
 
@@ -45,7 +47,7 @@ impl RefillClock {
         Self { share, since: now, refilled: self.refilled_at(now) }
     }
 
-    /// The node's share.
+    /// Returns this node's share of the rate limit.
     pub fn share(&self) -> RateShare {
         self.share
     }
@@ -65,7 +67,8 @@ impl RefillClock {
         if excess < 0.0 {
             return None;
         }
-        // A node with this much debt gets at least an equal share as soon as the others receive its report.
+        // Assume at least an equal share of the limit, which a node in this much debt gets once the other nodes
+        // receive its report.
         let seconds = excess / self.share.per_second.max(self.share.equal_rate);
         let wait = Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX).max(MIN_WAIT);
         Some(RateExceeded { excess: (excess.ceil() as u64).max(1), wait })

@@ -20,7 +20,7 @@ const REPAYMENT_WINDOW: Duration = Duration::from_millis(300);
 pub struct RateShare {
     /// Units refilled per second.
     pub(crate) per_second: f64,
-    /// The debt at which throttling starts.
+    /// The debt (units consumed but not yet refilled) at which throttling starts.
     pub(crate) burst: f64,
     /// Units per second that each node gets if all demand more.
     pub(crate) equal_rate: f64,
@@ -31,7 +31,7 @@ impl RateShare {
     /// reports received from the others.
     pub fn compute(limit: u64, local_debt: f64, peer_debts: &[f64], nodes: usize) -> Self {
         let (limit, nodes) = (limit as f64, nodes.max(peer_debts.len() + 1) as f64);
-        // The values come from other nodes, so invalid ones are ignored.
+        // Ignore invalid debts, because the values come from other nodes.
         let peer_debts = || peer_debts.iter().copied().filter(|debt| debt.is_finite() && *debt > 0.0);
         let demand = |debt: f64| debt / REPAYMENT_WINDOW.as_secs_f64();
         let mut demands: Vec<f64> = peer_debts().chain([local_debt]).map(demand).collect();

@@ -26,7 +26,7 @@ pub async fn local_at_risk(reads: &Reads, shards: Vec<ShardId>) -> Result<RiskRe
     run_blocking(move || Ok(read_at_risk(&this, &shards))).await
 }
 
-/// The blocking form of [`Self::local_at_risk`].
+/// Blocking form of [`local_at_risk`]: computes the other regions' backlog from this node's replicas.
 pub fn read_at_risk(reads: &Reads, shards: &[ShardId]) -> RiskReport {
     let state = reads.catalog().state();
     let others = state.regions().map(|row| &row.name).filter(|name| **name != reads.local_node().region);
@@ -51,7 +51,8 @@ pub fn read_at_risk(reads: &Reads, shards: &[ShardId]) -> RiskReport {
         let marks: Vec<Option<DurableMark>> = others.iter().map(mark).collect();
         for (index, mark) in marks.iter().enumerate() {
             let missing = Missing::beyond(mark.unwrap_or_default(), local_totals);
-            // The region may have received more through a third region.
+            // A non-zero backlog is only an upper bound, because the other region may have received more through a
+            // third region.
             is_known[index] &= missing.totals.events == 0;
             add_missing(&mut backlogs[index], &missing, &ages);
         }
@@ -88,7 +89,7 @@ impl EventAges {
         let mut next = seq.next();
         for _ in 0..MAX_SEARCH_READS {
             let frames = self.reader.frames(self.shard, next, SEARCH_READ_BYTES).ok()?;
-            // Each leadership begins with a frame without events.
+            // Skip frames without events, such as the one that each new leader writes.
             if let Some(frame) = frames.iter().find(|frame| frame.header.kind == FrameKind::Events) {
                 return self.frame_ages.age(frame.header.seq, frame.header.hlc.time(), self.now);
             }

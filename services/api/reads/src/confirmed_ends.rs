@@ -28,7 +28,8 @@ const RETRY_AFTER: Duration = Duration::from_millis(250);
 type ConfirmedExtents = (Vec<Extent>, BTreeSet<ShardId>);
 
 impl Reads {
-    /// Queries the shards' leaders, and their successors if one does not respond.
+    /// Returns the lane extents of the shards, as confirmed by each shard's leader. Retries with the next leader if one
+    /// does not respond.
     ///
     /// # Errors
     /// NOT_LEADER if a shard has no leader that a majority confirms.
@@ -113,7 +114,7 @@ impl Reads {
         tokio::time::timeout(CONFIRM_TIMEOUT, confirmed).await.is_ok_and(|confirmed| confirmed.is_some())
     }
 
-    /// Returns the last seq that survives of a past incarnation's shard.
+    /// For a shard from before a restore, returns the last seq that survived the restore. Zero for other shards.
     fn last_surviving_seq(&self, shard: ShardId) -> Seq {
         let state = self.catalog().state();
         let Some(row) = state.region(shard.origin.region) else { return Seq::ZERO };

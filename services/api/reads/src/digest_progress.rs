@@ -55,7 +55,7 @@ impl DigestProgress {
         self.0.lock().parts.iter().fold(DigestTotals::default(), add)
     }
 
-    /// Returns the sum if there was progress since the last call. A hung disk must produce no updates.
+    /// Returns the sum of all parts if there was progress since the last call, so that a hung disk produces no updates.
     pub fn take_update(&self) -> Option<DigestTotals> {
         let has_update = std::mem::take(&mut self.0.lock().has_update);
         has_update.then(|| self.sum())

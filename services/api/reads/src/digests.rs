@@ -14,7 +14,7 @@ use crate::gather::{GATHER_TIMEOUT, Gathered};
 use crate::local_replicas::read_error;
 use crate::reads::Reads;
 
-/// Memory that is reserved for a call, and for each of its lanes.
+/// Bytes of memory reserved for a digest call, and for each of its lanes.
 const CALL_BYTES: u64 = 1 << 20;
 const LANE_BYTES: u64 = 6 << 10;
 

@@ -24,7 +24,7 @@ pub struct LocalGap {
     pub next: Offset,
     /// The lane's end in this region when the gap was found.
     pub lane_end: Offset,
-    /// The gap ends with batches that this region has, but whose transaction's outcome it does not know.
+    /// Whether the gap ends with batches that this region stores but whose transaction outcome it does not know.
     pub is_undecided: bool,
 }
 
@@ -68,7 +68,7 @@ pub(crate) struct GapSearch {
     from: Offset,
     gap: LocalGap,
     mode: ReadMode,
-    /// The lowest offset after `from` that some region is known to serve.
+    /// The lowest offset after `read_offset` that some region is known to serve.
     resume_at: Offset,
     failed_region: Option<RegionName>,
 }
@@ -78,7 +78,8 @@ impl GapSearch {
         Self { from, gap, mode, resume_at: gap.next, failed_region: None }
     }
 
-    /// Returns whether to fetch from this node. Trimmed offsets are never fetched, even if the node still has them.
+    /// Returns whether to fetch the missing offset from the node that stores `remote_range`. Trimmed offsets are never
+    /// fetched, even if that node still has them.
     pub fn should_fetch(&mut self, holding: &RemoteRange, first_untrimmed: Offset) -> bool {
         let first = holding.start.max(first_untrimmed).max(self.from);
         if first > self.from && first < holding.end {
@@ -110,7 +111,7 @@ impl GapSearch {
     pub fn finish(self) -> Fallback {
         match (self.mode, self.failed_region) {
             (ReadMode::Subscription, _) if self.resume_at < self.gap.next => Fallback::SkipTo(self.resume_at),
-            // The outcome of a transaction may have arrived since the gap was found.
+            // Read locally again, because a transaction's outcome may have arrived since the gap was found.
             (ReadMode::Subscription, _) => Fallback::ReadLocal,
             (_, Some(region)) => Fallback::Retry(region),
             (_, None) if self.gap.is_undecided => Fallback::ReadLocal,

@@ -131,7 +131,8 @@ impl Reads {
                 return Ok(Gathered { parts, missing });
             }
             if no_candidates {
-                // Every replica has been tried. One may serve the shard after an election.
+                // Every replica has been tried, so start again after a pause: one may serve the shard after an
+                // election.
                 excluded.clear();
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }

@@ -21,7 +21,7 @@ pub struct LaneBatch {
 }
 
 impl LaneBatch {
-    /// Returns an empty batch, which signals that nothing before `base` is retained.
+    /// Returns an empty batch, which signals that nothing before its base offset is retained.
     pub fn gap_before(base: Offset) -> Self {
         Self { base, events: 0, hlc: 0, batch: Bytes::new(), fate: TransactionStatus::Committed }
     }
@@ -87,7 +87,7 @@ pub fn damaged(lane: Lane, offset: Offset, error: &BatchError) -> ApiError {
     ApiError::new(Reason::Damaged, message)
 }
 
-/// Consecutive batches of a lane, the lane's end, and their permit.
+/// Consecutive batches of a lane, the lane's end offset, and the memory permit for the batches.
 pub type LaneRead = (Vec<LaneBatch>, Offset, BytePermit);
 
 /// Reads up to `limit` bytes once there is a permit for them. A larger batch is dropped and read again with a permit

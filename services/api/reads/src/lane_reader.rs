@@ -55,18 +55,21 @@ pub struct LaneReader<'a> {
     pub mode: ReadMode,
     /// The replica to read in this region. With `Unavailable`, the read looks for one.
     pub source: ReadSource,
-    /// `None` if the read must stay in this region.
+    /// Cache of the offset ranges that other regions store. `None` if the read must stay in this region.
     pub holdings: Option<&'a HoldingsCache>,
     pub budget: &'a ByteBudget,
-    /// The caller already holds memory of `budget`, so it must not wait for more: two such callers would deadlock.
+    /// Whether the caller already has a permit from `budget`. If so, the read never waits for memory, because two such
+    /// callers would deadlock.
     pub holds_memory: bool,
 }
 
 impl LaneReader<'_> {
-    /// Returns consecutive batches and the lane's end in this region, or `None` if `holds_memory` is set and the budget is exhausted. If the
-    /// first batch starts after `from`, no reachable region has the offsets in between, and the caller must report that to its client.
+    /// Returns consecutive batches and the lane's end in this region, or `None` if `holds_memory` is set and the budget
+    /// is exhausted. If the first batch starts after `start_offset`, no reachable region has the offsets in between,
+    /// and the caller must report that to its client.
     ///
-    /// `known_gap` saves a local read if the caller knows that `from` is in a gap. On return, it is set if the result did not come from this region.
+    /// `known_gap` saves a local read if the caller knows that `start_offset` is in a gap. On return, it is set if the
+    /// result did not come from this region.
     pub async fn read(&self, known_gap: &mut Option<LocalGap>) -> Result<Option<LaneRead>, PeerError> {
         let (gap, holdings) = match (known_gap.take(), self.holdings) {
             (Some(gap), Some(holdings)) if self.from < gap.next => (gap, holdings),
@@ -79,7 +82,7 @@ impl LaneReader<'_> {
         Box::pin(self.fill_gap(gap, holdings, known_gap)).await
     }
 
-    /// Reads in this region, and returns the gap at `from` too, if there is one.
+    /// Reads in this region, and also returns the gap at `start_offset`, if there is one.
     async fn read_local(&self) -> Result<Option<(LaneRead, Option<LocalGap>)>, PeerError> {
         let Some((mut batches, end, memory)) = self.read_within_budget(self.source).await? else {
             return Ok(None);

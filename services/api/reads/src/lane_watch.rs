@@ -10,9 +10,10 @@ use tokio_stream::{StreamExt as _, StreamMap};
 /// The lanes that have new events.
 #[derive(Debug)]
 pub enum NewEvents {
-    /// Exactly these lanes.
+    /// Exactly the listed lanes have new events.
     Lanes(Vec<Lane>),
-    /// Possibly any lane of this shard, because its newest frames are no longer in memory.
+    /// Any lane of the shard may have new events. Which ones is unknown, because its newest frames are no longer in
+    /// memory.
     AnyOf(ShardId),
 }
 

@@ -22,7 +22,8 @@ const ORIGIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The shortest time between two lookups of one stream in one origin.
 const LOOKUP_INTERVAL: Duration = Duration::from_millis(50);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
-/// For how long events pass unchecked after a node of release 0.2.0 has answered, in milliseconds.
+/// How long batches are delivered without checking the origin's lane ends, after a node of release 0.2.0, which lacks
+/// that call, has responded.
 const UNSUPPORTED_BYPASS_MS: u64 = 60 * 1000;
 
 /// A node's response. `None` if the node runs release 0.2.0 or forwarded the call to one that does.
@@ -51,7 +52,8 @@ impl Reads {
         });
     }
 
-    /// Retries until the origin responds or the timeout expires. `preferred` is the node that responded last.
+    /// Requests the origin's lane ends until it responds or `ORIGIN_TIMEOUT` expires. `preferred_node` is the node that
+    /// responded last.
     async fn look_up_origin(
         &self,
         stream: StreamId,
@@ -99,8 +101,8 @@ impl Reads {
         }
     }
 
-    /// Returns ends that release every batch this node has from an unreachable origin, even if the origin's clock is
-    /// ahead.
+    /// Returns substitute lane ends for an unreachable origin. They let readers deliver every batch that this node has
+    /// from it, even if the origin's clock is ahead.
     fn fallback_ends(
         &self,
         stream: StreamId,
@@ -177,7 +179,7 @@ impl Reads {
         shards.retain(|shard| shard.origin == origin);
         let mut ends = Cursor::start(stream);
         for extent in self.confirmed_extents(stream, shards).await? {
-            // A reader must see that a transaction is open, and then decides whether to wait for it.
+            // End one event into an open transaction, so that a reader sees it and can decide whether to wait.
             let end = self.blocked_at(&extent).map_or(extent.end, |open| open.plus(1));
             ends.set(origin, extent.lane.partition, end);
         }

@@ -20,17 +20,17 @@ const MAX_CACHED_ENTRIES: usize = 1024;
 pub struct OriginEnds {
     /// The end of each lane, capped at one event into its oldest open transaction. Empty if the origin did not respond.
     pub ends: Cursor,
-    /// A batch with an HLC up to this one waits for no event beyond `ends`.
+    /// Batches with an HLC up to this value can be delivered once their reader has reached `ends`.
     pub covered_hlc: Hlc,
 }
 
 impl OriginEnds {
-    /// Lets batches up to an HLC pass without knowing the ends.
+    /// Creates a result without lane ends, which lets readers deliver batches up to `covered_hlc`.
     pub fn unknown(stream: StreamId, covered_hlc: Hlc) -> Self {
         Self { ends: Cursor::start(stream), covered_hlc }
     }
 
-    /// A lower bound for the HLC of a lane's batches from offset `next` on.
+    /// Returns a lower bound for the HLC of a lane's batches from `next_offset` on.
     pub fn lower_bound(&self, lane: Lane, next: Offset) -> Hlc {
         let is_missing = next < self.ends.next(lane.origin, lane.partition);
         if is_missing { Hlc::ZERO } else { Hlc(self.covered_hlc.0.saturating_add(1)) }
@@ -45,7 +45,7 @@ pub struct SharedEnds(Mutex<State>);
 struct State {
     latest: Arc<OriginEnds>,
     refreshed_at: Option<Instant>,
-    /// The highest HLC that a reader has held back.
+    /// The highest HLC of a batch that a reader is delaying until newer lane ends arrive.
     requested_hlc: Hlc,
     /// Whether a reader has requested a lookup since the last attempt began.
     is_requested: bool,
@@ -58,7 +58,7 @@ impl SharedEnds {
         self.0.lock().latest.clone()
     }
 
-    /// Requests newer ends than `seen` for a reader that is holding back a batch, and registers `waiter`. Returns
+    /// Requests newer ends than `seen_ends` for a reader that is delaying a batch, and registers `waiter`. Returns
     /// `true` if the caller must start the lookup task.
     pub fn request(&self, seen: &Arc<OriginEnds>, held_hlc: Hlc, waiter: &Arc<Notify>, now: Instant) -> bool {
         let mut state = self.0.lock();
@@ -77,7 +77,7 @@ impl SharedEnds {
         !std::mem::replace(&mut state.has_task, true)
     }
 
-    /// Returns the highest HLC that was read before this attempt.
+    /// Starts a lookup attempt. Returns the highest HLC of the batches that readers have delayed so far.
     pub fn begin_attempt(&self) -> Hlc {
         let mut state = self.0.lock();
         state.is_requested = false;

@@ -59,7 +59,8 @@ pub enum PeerError {
 impl From<Status> for PeerError {
     fn from(status: Status) -> Self {
         match ApiError::from_status(&status) {
-            // Only these reasons concern the client. All others are internal to the cluster.
+            // Pass only damage and invalid arguments on to the client. Any other error is internal to the cluster, so
+            // another node may succeed.
             Some(error) if matches!(error.reason, Reason::Damaged | Reason::InvalidArgument) => {
                 Self::Rejected(error)
             }

@@ -33,7 +33,8 @@ struct Inner {
 pub struct Reads(ErasedArc<Inner>);
 
 impl Reads {
-    /// `drops_oldest`: a full disk deletes old events before their retention ends.
+    /// Creates the read service. `drops_oldest` says whether a full disk deletes old events before their retention
+    /// ends.
     pub fn new(node: NodeContext, drops_oldest: bool) -> Self {
         Self(ErasedArc::new(Inner {
             node,

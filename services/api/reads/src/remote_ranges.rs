@@ -43,7 +43,8 @@ impl MissingHistory {
         let remote_start = self.remote_starts.get(&lane).copied();
         let mut offset = start;
         for gap in self.gaps.iter().rev().filter(|gap| gap.lane == lane && gap.newest >= self.since) {
-            // If only the end of the gap is needed, another region knows the exact start.
+            // Ignore a gap that begins before `since` if another region stores its end, because that region knows the
+            // exact start offset.
             let is_stored_remotely =
                 gap.oldest() < self.since && remote_start.is_some_and(|first| first < gap.next);
             if gap.next >= offset && !is_stored_remotely {

@@ -8,7 +8,8 @@ use meridian_wire::{ApiError, Reason};
 use crate::lane_read::LaneBatch;
 use crate::reads::Reads;
 
-/// Reads batches of a lane, up to `limit` bytes but at least one. Also returns the lane's end on the serving node.
+/// Reads batches of a lane, up to `limit_bytes` but at least one batch. Also returns the lane's end on the serving
+/// node.
 ///
 /// # Errors
 /// NOT_READY, SHARD_UNREACHABLE, DAMAGED.

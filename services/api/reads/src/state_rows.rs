@@ -22,7 +22,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct RowQuery {
     /// The prefix of the keys.
     pub prefix: Vec<u8>,
-    /// If set, only keys after this one are returned.
+    /// If set, only rows whose key sorts after this key are returned.
     pub after: Option<Vec<u8>>,
     /// Maximum number of rows per shard.
     pub limit: usize,
@@ -50,7 +50,7 @@ impl Reads {
     ) -> Result<RowsByShard, ApiError> {
         let local = |shards| self.read_local_rows(shards, query.clone());
         let remote = |node, shards| self.read_remote_rows(node, shards, query);
-        // Omitted shards are mostly mirrors of a region that has never connected.
+        // Do not wait for unserved shards, because they are mostly mirrors of a region that has never connected.
         let Gathered { parts, .. } = self.gather(shards, Duration::ZERO, local, remote).await?;
         Ok(parts.concat())
     }

@@ -13,12 +13,12 @@ use v1::ask_group_response::Answer;
 
 use super::session::ProtocolSession;
 
-/// Limits the wait for a shard that has lost its majority.
+/// Timeout of a membership request, so that it does not hang if the group's shard has lost its majority.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl ProtocolSession {
-    /// Whether every node can serve stored membership. The feature level need not be raised: 0.2.0 ignores the rows, so storing
-    /// them does not prevent a downgrade.
+    /// Whether every node supports storing Kafka group members. The cluster's feature level need not be raised first,
+    /// because release 0.2.0 ignores the stored members and so a downgrade stays possible.
     pub fn stores_membership(&self) -> bool {
         self.0.groups.catalog().state().nodes().all(|node| node.supports(FeatureLevel::V0_3))
     }

@@ -9,9 +9,10 @@ use meridian_wire::{ApiError, v1};
 use crate::session::ProtocolSession;
 
 impl ProtocolSession {
-    /// Returns a lower bound for the offset of the first batch with a timestamp of at least `time`, or without `time`
-    /// of the batch with the highest timestamp. It is exact unless such a batch was deleted. `None` if there never was
-    /// one.
+    /// Returns the offset of the first batch with a timestamp of at least `time`. If `time` is `None`, finds the batch
+    /// with the highest timestamp instead.
+    ///
+    /// If that batch was deleted, the result is only a lower bound. `None` if the lane never had such a batch.
     ///
     /// # Errors
     /// STREAM_NOT_FOUND, PERMISSION_DENIED, NOT_READY, SHARD_UNREACHABLE, DAMAGED.
@@ -20,10 +21,11 @@ impl ProtocolSession {
         Ok(self.lane_index(lane, request).await?.at.map(Offset))
     }
 
-    /// Returns the idempotent and transactional producers of a lane. Requires permission to publish to it or read it.
+    /// Returns the idempotent and transactional producers of a lane. Requires permission to publish to the lane or read
+    /// it.
     ///
     /// # Errors
-    /// As [`ProtocolSession::offset_at`].
+    /// As [`ProtocolSession::offset_for_time`].
     pub async fn producers(&self, lane: Lane) -> Result<Vec<v1::LaneProducer>, ApiError> {
         if !self.may_publish(lane.stream) {
             self.0.read.stream(lane.stream).map_err(|error| self.0.read.record_rejection(error))?;

@@ -55,7 +55,8 @@ impl ProtocolSession {
         // This is the first await and the lock is fair, so batches proceed in arrival order.
         let guard = publish_lock.lock().await;
         let late_frames = &self.0.shared.late_frames;
-        // Frames are mirrored in order. Appending behind one that is stuck would only store another copy with each retry.
+        // If an earlier frame has not reached enough regions, wait for it first. Frames are mirrored in order, so each
+        // retry appended behind it would only store another duplicate.
         let late_frame = require_regions.then(|| late_frames.lock().get(&shard).copied()).flatten();
         if let Some(frame) = late_frame {
             gateway.wait_for_regions(frame, regions, deadline).await;
@@ -65,7 +66,8 @@ impl ProtocolSession {
         }
         let needed_bytes = batch.len() as u64 + BATCH_OVERHEAD_BYTES;
         let permit = gateway.budgets().requests.acquire_with_timeout(needed_bytes, "requests").await?;
-        // Copy the batch: it may stay cached for readers, and would keep the larger request buffer alive.
+        // Copy the batch, because it may stay cached for readers and would otherwise keep the whole request buffer
+        // alive.
         let batch = Bytes::copy_from_slice(&batch);
         let ack_policy = AckPolicy { regions, deadline };
         let memory = BatchMemory::new(permit, BytePermit::default());

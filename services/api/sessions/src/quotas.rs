@@ -1,5 +1,5 @@
-//! Applies quotas to a protocol session. Its protocol has no flow control, so the protocol server throttles by pausing
-//! reads on the connection.
+//! Applies quotas to the session of a non-native client, such as Kafka. Such protocols have no flow control, so the
+//! server throttles by pausing reads on the connection.
 
 use std::time::Duration;
 

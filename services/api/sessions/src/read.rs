@@ -42,7 +42,7 @@ const REMOTE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_TRACKED_LANES: usize = 4096;
 /// Maximum number of lanes in which a timestamp is looked up concurrently.
 const MAX_CONCURRENT_TIME_LOOKUPS: usize = 16;
-/// How long readers are notified that a skipped transaction was committed.
+/// For how long after a skipped transaction commits its readers are still told about the commit.
 const COMMIT_NOTICE_TTL_MS: u64 = 60 * 60 * 1000;
 
 /// A request to read from one lane.
@@ -62,15 +62,15 @@ pub struct LaneFetch {
 pub struct FetchedLane {
     /// Stored batches. The first one may start before the requested offset.
     pub batches: Vec<Bytes>,
-    /// The first retained offset. If it is after the requested one, no reachable region has the offsets in between.
+    /// The first retained offset. If it is past the requested offset, no reachable region has the events in between.
     pub start: Offset,
     /// The offset after the last event.
     pub end: Offset,
-    /// The first offset of the oldest open transaction, or `end` if there is none.
+    /// The first offset of the oldest open transaction, or `end_offset` if no transaction is open.
     pub stable: Offset,
     /// Base offsets of the batches whose transactions were not committed.
     pub aborted: Vec<Offset>,
-    /// Stalled and skipped transactions that concern a read with `only_stable`, each with an offset that identifies it.
+    /// Stalled and skipped transactions to report to a read-committed reader, each identified by an offset.
     pub transactions: Vec<(State, Offset)>,
     /// Reserves the memory of `batches` in the node's budget until it is dropped.
     pub memory_permit: Box<dyn Any + Send + Sync>,
@@ -84,7 +84,7 @@ pub struct LaneExtent {
     pub start: Offset,
     /// The offset after the last event.
     pub end: Offset,
-    /// The first offset of the oldest open transaction, or `end` if there is none.
+    /// The first offset of the oldest open transaction, or `end_offset` if no transaction is open.
     pub stable: Offset,
     /// The first offset at or after the requested time, or `None` if there is no such event.
     pub time_offset: Option<Offset>,
@@ -151,11 +151,13 @@ impl ProtocolSession {
         fetches.iter().map(bounds_of).collect()
     }
 
-    /// Records the applied seq of the shard of each lane that is about to be read.
+    /// Remembers how far each lane's shard has applied its log, so that `wait_for_events` can detect events appended
+    /// after this read.
     fn record_read_seqs(&self, gateway: &Gateway, lanes: &[Lane]) {
         let mut last_read_seqs = self.0.last_read_seqs.lock();
         if last_read_seqs.len() > MAX_TRACKED_LANES {
-            // A wait on an evicted lane returns immediately and finds no events, which is harmless.
+            // Forgetting these positions is harmless: a wait on a forgotten lane only wakes up early and finds no
+            // events.
             last_read_seqs.clear();
         }
         let applied =
@@ -187,7 +189,7 @@ impl ProtocolSession {
         if from < start && from < self.0.read.gateway().reads().first_untrimmed(lane) {
             return Ok(empty(start));
         }
-        // Events that this region has dropped may still be in another region.
+        // Events that this region has deleted may still be readable from another region.
         let mut gap = (from < start).then_some(LocalGap { next: start, lane_end: end, is_undecided: false });
         let start = start.min(from);
         let readable = if only_stable { stable } else { end };
@@ -219,7 +221,8 @@ impl ProtocolSession {
         })?;
         let Some((mut batches, later_end, permit)) = read else { return Ok(empty(start)) };
         if let Some(first) = batches.first().filter(|first| first.base > from) {
-            // Kafka clients would take a jump in the offsets for compaction, and report nothing.
+            // Return only the new start offset, because Kafka clients would mistake a jump in offsets for compaction
+            // and not report the missing events.
             return Ok(empty(first.base));
         }
         // The batches may be newer than the bounds, or come from another node, so adjust the bounds.
@@ -254,7 +257,7 @@ impl ProtocolSession {
         })
     }
 
-    /// Resolves once one of these lanes has events beyond its last read. May resolve spuriously.
+    /// Waits until one of `lanes` has new events since this session last read it. May return spuriously.
     pub async fn wait_for_events(&self, lanes: &[Lane]) {
         let Ok(gateway) = self.0.read.authenticated() else { return };
         let watched: BTreeSet<Lane> = lanes.iter().copied().collect();
@@ -328,8 +331,8 @@ fn serves_lane(gateway: &Gateway, lane: Lane) -> bool {
     gateway.reads().shard_of(lane).is_some_and(|shard| gateway.region().serves_reads(shard))
 }
 
-/// Returns the transaction notices that a read-committed reader gets with these batches. `is_blocked` is true if it has
-/// reached an open transaction.
+/// Returns the transaction notices to send to a read-committed reader with `batches`. `is_blocked` means that the
+/// reader has reached an open transaction.
 fn transactions_to_report(
     gateway: &Gateway,
     lane: Lane,
@@ -339,11 +342,11 @@ fn transactions_to_report(
     let (placement, now) = (gateway.region().placement(), gateway.clock().now());
     let mut notices = Vec::new();
     if is_blocked && is_stalled(gateway, lane) {
-        // One notice for each lane, wherever the reader waits.
+        // Use a fixed offset, so that a stalled lane yields the same notice at any reader position.
         notices.push((State::Stalled, Offset::ZERO));
     }
     for batch in batches.iter().filter(|batch| batch.fate == TransactionStatus::Unknown) {
-        // There is no skip if the marker was lost, or the origin was restored.
+        // No skipped range is recorded if the transaction's end marker was lost or the origin region was restored.
         let skip = placement.skips_of(lane).find(|skip| (skip.first..skip.next).contains(&batch.base));
         notices.push((State::Skipped, skip.map_or(Offset::ZERO, |skip| skip.first)));
     }
@@ -356,7 +359,8 @@ fn transactions_to_report(
     notices
 }
 
-/// Whether the lane's open transactions wait for an unreachable origin. Only a node with a replica knows whether a relay still feeds it.
+/// Whether the lane's open transactions cannot finish because their origin region is unreachable. Only a node with a
+/// replica of the lane can tell whether its data still arrives through a relay region.
 fn is_stalled(gateway: &Gateway, lane: Lane) -> bool {
     let (overview, has_replica) = (gateway.reads().overview_state(), serves_lane(gateway, lane));
     let now = overview.now();
@@ -439,7 +443,8 @@ async fn current_extents(
     let mut gathered = gateway.reads().reachable_extents(row.id, others, since, Duration::ZERO).await?;
     gathered.parts.push(confirmed);
     let extents = extents_by_lane(gathered, |lane| gateway.reads().shard_of(lane), lanes);
-    // A reader must not skip events that are missing from this region by starting after them.
+    // Detect gaps in this region's copy that lie before a reader's start position, because the reader would otherwise
+    // skip those events unnoticed.
     let is_affected = |(lane, extent): &(Lane, Extent), missed: &Gap| {
         missed.lane == *lane && (since.is_some() || missed.first < extent.start)
     };
@@ -470,7 +475,8 @@ async fn current_extents(
     exact.buffered(MAX_CONCURRENT_TIME_LOOKUPS).collect::<Vec<_>>().await.into_iter().collect()
 }
 
-/// Returns the offset of the first event at or after `since`. The batch at `at` is the first that contains one.
+/// Returns the offset of the first event with a timestamp of at least `since`. `batch_offset` locates the first batch
+/// that contains such an event.
 async fn seek_time_in_batch(
     gateway: &Gateway,
     lane: Lane,
@@ -494,7 +500,8 @@ async fn seek_time_in_batch(
     tokio::task::spawn_blocking(find).await.map_err(|_| gateway.not_ready())?
 }
 
-/// Returns the extent of each lane. A lane without one is empty, or omitted if its shard did not respond.
+/// Pairs each lane with its offset range from `gathered`. A lane with no reported range is empty if its shard
+/// responded, and is omitted otherwise.
 fn extents_by_lane(
     gathered: Gathered<Vec<Extent>>,
     shard_of: impl Fn(Lane) -> Option<ShardId>,

@@ -149,7 +149,7 @@ pub(super) struct Inner {
     pub describe: AuthorizedCall,
     pub publish: AuthorizedCall,
     pub read: AuthorizedCall,
-    /// Locks that keep the order of a stream's batches in a shard.
+    /// One lock per stream and shard, so that the session's batches are appended in arrival order.
     pub publish_locks: Mutex<HashMap<(StreamId, ShardId), PublishLock>>,
     /// For each lane, the applied seq of its shard when the lane was last read.
     pub last_read_seqs: Mutex<HashMap<Lane, Seq>>,
@@ -182,7 +182,7 @@ impl AuthorizedCall {
         error
     }
 
-    /// Returns the stream with this id if the client may make this call on it.
+    /// Returns the stream with this id if the client is authorized to call `self.path` on it.
     ///
     /// # Errors
     /// STREAM_NOT_FOUND, PERMISSION_DENIED.
@@ -279,7 +279,7 @@ impl ProtocolSession {
         result.await.map_err(|error| self.0.describe.record_rejection(error))
     }
 
-    /// Like [`ProtocolSession::stream`], but uses only this node's replica of the catalog.
+    /// Like [`ProtocolSession::resolve_stream`], but uses only this node's replica of the catalog.
     ///
     /// # Errors
     /// STREAM_NOT_FOUND, PERMISSION_DENIED.
@@ -306,7 +306,7 @@ impl ProtocolSession {
         let tenant = gateway.default_tenant().ok()?;
         let tenant =
             gateway.catalog().state().tenant_by_name(&tenant).map_or(TenantId::DEFAULT, |row| row.id);
-        // The stream does not affect which shard stores a group.
+        // Any stream id will do, because the stream does not affect which shard stores a group.
         let id = GroupId { tenant, name: group.to_owned(), stream: StreamId(0) };
         match gateway.region().route(self.0.groups.shard_of_group(&id)) {
             Route::Local(_) => Some(gateway.local_node().node),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use meridian_wire::{ApiError, Reason};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// How long a request waits for bytes before it is rejected.
+/// How long a request waits for room in the memory budget before it is rejected.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The retry delay suggested to a rejected client.
 pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(250);
@@ -17,7 +17,7 @@ pub(crate) const RETRY_AFTER: Duration = Duration::from_millis(250);
 pub struct ByteBudget {
     capacity: u64,
     semaphore: Arc<Semaphore>,
-    /// For a sub-budget, its limit and the semaphore that enforces it.
+    /// The sub-budget's limit in bytes and the semaphore that enforces it. `None` for a top-level budget.
     sub_limit: Option<(u32, Arc<Semaphore>)>,
 }
 
@@ -31,8 +31,8 @@ impl ByteBudget {
         })
     }
 
-    /// Returns a view of this budget whose users together hold at most `bytes`, or one larger permit. They queue among
-    /// themselves first, so they do not block other users while waiting.
+    /// Returns a sub-budget whose users together may hold at most `bytes` of this budget, or a single larger permit.
+    /// Its users wait for the sub-budget first, so they do not block users of the parent.
     pub fn sub_budget(&self, bytes: u64) -> Arc<Self> {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).max(1);
         let sub_budget = Some((bytes, Arc::new(Semaphore::new(bytes as usize))));
@@ -106,7 +106,7 @@ impl BytePermit {
         self.0.as_ref().map_or(0, |permit| permit.num_permits() as u64)
     }
 
-    /// Adds more bytes of the same budget.
+    /// Merges another permit from the same budget into this permit.
     pub fn merge(&mut self, extra: Self) {
         for (current, extra) in [(&mut self.0, extra.0), (&mut self.1, extra.1)] {
             let Some(extra) = extra else { continue };
@@ -118,7 +118,7 @@ impl BytePermit {
         }
     }
 
-    /// Splits off up to `bytes`.
+    /// Moves up to `bytes` from this permit into a new permit.
     #[must_use]
     pub fn split(&mut self, bytes: u64) -> Self {
         let bytes = usize::try_from(bytes.min(self.bytes())).unwrap_or(usize::MAX);

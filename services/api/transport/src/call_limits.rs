@@ -4,48 +4,50 @@ use meridian_metadata::catalog::MAX_CARD_BYTES;
 use meridian_types::limits::{BATCH_BYTES, CURSOR_LANES};
 use meridian_wire::{ApiError, Reason};
 
-/// Fits the largest batch plus its enclosing message.
+/// Size limit of any request message: the largest batch plus room for the fields around it.
 pub const MAX_MESSAGE_BYTES: usize = BATCH_BYTES + 64 * 1024;
 /// Memory that a batch uses in the shard and writer queues, in addition to its own bytes.
 pub const BATCH_OVERHEAD_BYTES: u64 = 2048;
-/// A `Publish` reserves overhead for this many batches. The excess is released after decoding.
+/// Number of batches for which a `Publish` call reserves `BATCH_OVERHEAD_BYTES` before decoding. The unused part is
+/// released afterwards.
 pub const RESERVED_PUBLISH_BATCHES: u64 = 32;
-/// Fits the largest cursor, at 16 bytes per lane, plus its enclosing message.
+/// Size limit of a request with a cursor: 16 bytes per lane plus room for the other fields.
 const MAX_SUBSCRIBE_BYTES: usize = 16 * CURSOR_LANES + 64 * 1024;
-/// Fits a 48-byte range for the maximum number of lanes, plus the enclosing message.
+/// Size limit of a `DigestLanes` request: a 48-byte range per lane plus room for the other fields.
 const MAX_DIGEST_LANES_BYTES: usize = 48 * CURSOR_LANES + 64 * 1024;
-/// Fits an organisation with the maximum number of tenants and labels, including protobuf overhead.
+/// Size limit of a `PutOrganisation` request, enough for the maximum number of tenants and labels.
 const MAX_ORGANISATION_BYTES: usize = 2 * 1024 * 1024;
 /// Twice the largest rate card, so that a slightly oversized card gets the specific rate card error.
 const MAX_RATE_CARD_BYTES: usize = 2 * MAX_CARD_BYTES;
-/// Limit for all other messages. The largest is a stream's settings with all labels, about 20 KiB.
+/// Size limit of requests that have no limit of their own. The largest of them, a stream's settings with all labels, is
+/// about 20 KiB.
 const MAX_SMALL_MESSAGE_BYTES: usize = 32 * 1024;
-/// Non-publish messages up to this size need no permit. The fixed allowance per request covers them, so credit and
-/// health checks do not queue behind a flood of publishes.
+/// Non-publish messages up to this size need no memory permit, so that flow-control credit and health checks do not
+/// queue behind a flood of publishes. The fixed memory allowance of each request covers them.
 const UNMETERED_BYTES: u64 = 64 * 1024;
 
 /// Classifies a call by the number and size of its request messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallKind {
-    /// One message of events.
+    /// A call with one request message that carries events.
     Publish,
     /// A stream of messages with one batch each.
     PublishBatches,
-    /// A start message followed by credit messages.
+    /// A subscription: one start message, then messages that grant flow-control credit.
     Subscribe,
-    /// A single start message.
+    /// A read with a single request message and no flow-control messages.
     Read,
-    /// One message with a cursor.
+    /// A call with one request message that may be as large as a cursor.
     Cursor,
-    /// One message of ranges.
+    /// A call with one request message that lists an offset range per lane.
     DigestLanes,
-    /// One message with an organisation.
+    /// A call with one request message that defines a billing organisation.
     Organisation,
-    /// One message with a rate card.
+    /// A call with one request message that carries a rate card (price list).
     RateCard,
     /// A stream of small messages, as used by server reflection.
     SmallMessages,
-    /// One small message.
+    /// A call with one request message of at most `MAX_SMALL_MESSAGE_BYTES`.
     SmallMessage,
 }
 
@@ -65,12 +67,13 @@ impl CallKind {
             | "/meridian.v1.BackupService/RestoreQueue"
             | "/meridian.v1.QueueService/PutQueue"
             | "/meridian.v1.QueueService/Receive"
-            // `Settle` carries the outcomes of a thousand events, each with a reason.
+            // `Settle` needs the larger limit because it may carry the outcomes of a thousand events, each with a
+            // reason.
             | "/meridian.v1.QueueService/Settle" => Self::Cursor,
             "/meridian.v1.ClusterService/DigestLanes" => Self::DigestLanes,
             "/meridian.v1.BillingService/PutOrganisation" => Self::Organisation,
             "/meridian.v1.BillingService/PutRateCard" => Self::RateCard,
-            // The only other calls with a stream of requests.
+            // Apart from `PublishBatches` and `Subscribe`, only server reflection streams its requests.
             path if path.ends_with("/ServerReflectionInfo") => Self::SmallMessages,
             _ => Self::SmallMessage,
         }

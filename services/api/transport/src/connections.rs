@@ -24,8 +24,8 @@ use crate::receive_buffer::ReceiveBuffers;
 
 /// Delay after `accept` fails.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
-/// A new connection that sends nothing for this long is closed to free its slot. After that, HTTP/2 pings detect dead
-/// clients.
+/// A new connection that sends nothing for this long is closed to free its slot. Once it has sent data, HTTP/2 pings
+/// detect a dead client instead.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
 /// HTTP/2's receive queue is drained into the request buffers after this many bytes.
 const COALESCE_AFTER_BYTES: usize = 8 * 1024;
@@ -43,12 +43,13 @@ pub struct Connection(Arc<ConnectionState>);
 
 #[derive(Debug, Default)]
 struct ConnectionState {
-    /// Whether bytes were received since the last check.
+    /// Whether bytes were received since the last call to `take_activity`.
     has_received: AtomicBool,
-    /// Whether bytes were sent since the last check.
+    /// Whether bytes were sent since the last call to `take_activity`.
     has_sent: AtomicBool,
     receive_buffers: ReceiveBuffers,
-    /// The connection limit, if this connection exceeds it. Its requests are then rejected and it is closed.
+    /// The node's connection limit, if this connection was accepted over it. Such a connection has its requests
+    /// rejected and is then closed.
     exceeded_limit: Option<usize>,
     remote: Option<SocketAddr>,
     is_encrypted: bool,
@@ -61,7 +62,7 @@ struct ConnectionState {
 }
 
 impl Connection {
-    /// Creates a handle for a connection accepted by a different server.
+    /// Creates a handle for a connection that another listener accepted, such as the Kafka listener.
     pub fn from_address(remote: SocketAddr) -> Self {
         Self(Arc::new(ConnectionState { remote: Some(remote), ..ConnectionState::default() }))
     }
@@ -100,7 +101,7 @@ impl Connection {
         })
     }
 
-    /// Whether bytes went both ways since the last check.
+    /// Returns whether bytes were both sent and received since the previous call, and clears both flags.
     pub(crate) fn is_in_use(&self) -> bool {
         self.0.has_received.swap(false, Ordering::Relaxed) & self.0.has_sent.swap(false, Ordering::Relaxed)
     }
@@ -221,8 +222,8 @@ impl Congestion {
         self.rejected == Some(1)
     }
 
-    /// Records a connection accepted with `free` slots available. Returns the number of rejections once over a tenth of
-    /// the slots is free, so that churn at the limit does not end the congestion.
+    /// Records that a connection was accepted with `free_slots` available. Once over a tenth of the slots is free, ends
+    /// the congestion and returns its number of rejections. The margin prevents repeated logging near the limit.
     fn on_admitted(&mut self, free: usize) -> Option<u64> {
         if free > self.limit / 10 { self.rejected.take() } else { None }
     }
@@ -305,7 +306,7 @@ impl AsyncRead for ClientStream {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         if self.uncoalesced_bytes >= COALESCE_AFTER_BYTES {
-            // HTTP/2 has parsed all that was received, and holds no lock here.
+            // Draining the receive queue is safe here, because h2 has parsed all received bytes and holds no lock.
             self.connection.receive_buffers().coalesce();
             self.uncoalesced_bytes = 0;
         }
@@ -418,7 +419,7 @@ mod tests {
         }
         assert_eq!(congestion.on_admitted(11), Some(6));
         assert!(congestion.on_rejected(), "that is news again");
-        // The same holds with a limit of one.
+        // The end of congestion is also reported with a limit of one connection.
         let mut congestion = Congestion::new(1);
         assert!(congestion.on_rejected());
         assert_eq!(congestion.on_admitted(1), Some(1));

@@ -16,7 +16,7 @@ use tokio::sync::{Notify, SetOnce, oneshot};
 use tonic::body::Body;
 use tower::Service;
 
-/// gRPC clients map this reset code to RESOURCE_EXHAUSTED.
+/// The HTTP/2 code that resets the call of a client that reads too slowly. gRPC clients map it to RESOURCE_EXHAUSTED.
 const TOO_SLOW: Reason = Reason::ENHANCE_YOUR_CALM;
 
 /// Resets a call whose client does not read its response. Stored in the request's extensions.
@@ -50,8 +50,8 @@ impl ResetHandle {
         tracing::info!("cancelling a call: the client is not reading the end of the response");
     }
 
-    /// Resolves when the call must be reset, for servers that do not expose whether they are blocked on the client.
-    /// `poll_count` counts the server's polls of the response body.
+    /// Waits until the call must be reset. Meant for servers that cannot report being blocked on the client: a stall is
+    /// detected when `poll_count`, the number of polls of the response body, stops growing.
     pub async fn wait_for_reset(&self, poll_count: &AtomicU64) {
         let stalled = async {
             let timeout = *self.0.drain_timeout.wait().await;
@@ -73,7 +73,7 @@ impl ResetHandle {
     }
 }
 
-/// Stays alive while HTTP/2 buffers any part of a response. Stored in the request's extensions.
+/// A guard that is dropped once HTTP/2 no longer buffers any part of the response. Stored in the request's extensions.
 #[derive(Clone, Debug)]
 pub(crate) struct UnsentGuard(
     #[allow(dead_code, reason = "what counts is when it is dropped")] Arc<oneshot::Sender<Infallible>>,
@@ -110,8 +110,8 @@ pub(crate) async fn serve_request<S>(
     }
     let sending = async {
         send_body(&mut out, body, &reset).await?;
-        // A client that has stopped reading may be blocked on sending, and never sees the end of the stream while it
-        // is buffered in HTTP/2.
+        // Wait until HTTP/2 has sent everything, and reset the call on timeout. Otherwise a client that is blocked on
+        // sending and does not read would never see the stream end.
         tokio::select! {
             biased;
             _ = all_sent => Ok(()),
@@ -128,7 +128,7 @@ pub(crate) async fn serve_request<S>(
     }
 }
 
-/// Sends a response body as the client's window allows, or until the client cancels.
+/// Sends a response body as fast as the client's flow-control window allows. Stops if the client cancels.
 ///
 /// # Errors
 /// Fails if the body fails or the drain timeout expires.
@@ -170,8 +170,8 @@ async fn send_body(out: &mut SendStream<Bytes>, mut body: Body, reset: &ResetHan
     }
 }
 
-/// Waits until the client's window is open, so that HTTP/2 buffers no more than `data`. Returns `false` if the call was
-/// cancelled.
+/// Waits until the client's flow-control window is open, so that HTTP/2 buffers no more than `data`. Returns `false` if
+/// the call was cancelled.
 async fn wait_for_window(out: &mut SendStream<Bytes>, data: &Bytes) -> bool {
     if data.is_empty() {
         return true;

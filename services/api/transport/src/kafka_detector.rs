@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use crate::connections::Connection;
 
-/// Minimum time between warnings, since these clients reconnect immediately.
+/// Minimum time between warnings, because misdirected Kafka clients reconnect immediately.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Produces rate-limited warnings about Kafka clients on the gRPC port.

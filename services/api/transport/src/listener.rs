@@ -1,5 +1,5 @@
-//! The HTTP/2 server for clients. It is not tonic's, so that one call can be reset without its connection, and so
-//! that many small messages can wait on one connection.
+//! The HTTP/2 server for clients. It replaces tonic's server so that a single call can be reset without closing its
+//! connection, and so that many small messages can queue on one connection.
 
 use std::convert::Infallible;
 use std::io;
@@ -26,13 +26,14 @@ const PING_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum time that streams on an expired connection get to finish. The grace period is a tenth of the maximum age if
 /// that is less.
 const MAX_AGE_GRACE: Duration = Duration::from_secs(60);
-/// Time for the HTTP/2 connection preface. Pings cannot detect a dead client before it.
+/// How long a client may take to send the HTTP/2 connection preface. Needed because pings cannot detect a dead client
+/// until then.
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A connection is closed gracefully after one such period without any call. Clients reconnect for their next call.
+/// A connection with no calls for this long is closed gracefully. The client reconnects for its next call.
 const IDLE_PERIOD: Duration = Duration::from_secs(600);
 const MAX_HEADER_BYTES: u32 = 16 * 1024;
-/// h2 closes a connection when the total by which its queued DATA frames fall short of 256 bytes exceeds this. It is
-/// several times what can arrive between two drains of the queue.
+/// h2's allowance for small DATA frames. Each queued frame is charged the bytes by which it is under 256, and h2 closes
+/// the connection above this total. The value is several times what can arrive between two drains of the queue.
 const DATA_FRAME_BUDGET: usize = 512 * 1024;
 
 /// HTTP/2 flow control and connection lifetime settings for clients.
@@ -43,7 +44,7 @@ pub struct HttpLimits {
     pub max_frame_bytes: u32,
     /// Maximum concurrent requests per connection.
     pub max_requests: u32,
-    /// Encrypted connections must be replaced after this time, so that none outlives its certificate for longer.
+    /// Maximum age of a TLS connection, which bounds how long a connection can outlive its certificate.
     pub max_age: Duration,
 }
 
@@ -129,7 +130,7 @@ async fn serve_connection<S>(
     let aging = enforce_max_age(&connection, limits.max_age, &no_more_calls);
     tokio::pin!(unresponsive, aging);
     let mut idle_checks = tokio::time::interval(IDLE_PERIOD);
-    // Start as used, because the first idle check fires immediately.
+    // `was_used` starts as true, because the first idle check fires immediately.
     let (mut is_closing, mut was_used) = (false, true);
     loop {
         tokio::select! {
@@ -176,7 +177,8 @@ async fn enforce_max_age(
     std::future::pending().await
 }
 
-/// Waits until the client stops answering pings or reading. Only closing the connection frees the data buffered for it.
+/// Waits until the client stops answering pings or reading. The caller must then close the connection, because nothing
+/// else frees the data buffered for that client.
 async fn until_unresponsive(mut pings: PingPong, connection: &Connection) {
     loop {
         tokio::time::sleep(PING_INTERVAL).await;
@@ -185,7 +187,7 @@ async fn until_unresponsive(mut pings: PingPong, connection: &Connection) {
         }
         let pong = pings.ping(Ping::opaque());
         tokio::pin!(pong);
-        // On a slow link, the ping and its reply queue behind data.
+        // Keep waiting while data still flows, because on a slow network the ping and its reply queue behind it.
         while tokio::time::timeout(PING_TIMEOUT, &mut pong).await.is_err() {
             if !connection.is_in_use() {
                 return;

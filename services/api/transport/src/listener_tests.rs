@@ -183,7 +183,8 @@ impl http_body::Body for EndlessBody {
 async fn reset_frees_unread_response_and_spares_other_calls() {
     let (reset_tx, mut resets) = mpsc::channel(1);
     let (tracker, mut all_dropped) = mpsc::channel(1);
-    // The first call takes the only sender that is not owned by a chunk.
+    // The first call takes the original sender, so that the channel closes once its response body and chunks are
+    // dropped.
     let tracker = std::sync::Arc::new(parking_lot::Mutex::new(Some(tracker)));
     let mut fixture = Fixture::start(move |request| {
         let (reset_tx, tracker) = (reset_tx.clone(), tracker.clone());
@@ -233,11 +234,12 @@ impl http_body::Body for SizedChunksBody {
     }
 }
 
-/// Both the request and response windows are full, so without a reset the client would wait forever.
+/// The flow-control windows of both request and response are full, so without a reset the client would wait forever.
 #[tokio::test]
 async fn resets_finished_stream_that_client_does_not_read() {
     const CHUNK_BYTES: usize = 40_000;
-    // With four chunks the excess waits in the queue. With two it is buffered in HTTP/2 together with the trailers.
+    // With four chunks, the data that the client does not read waits in the response queue. With two, it waits in
+    // HTTP/2's buffer together with the trailers.
     for chunks in [4, 2] {
         let slots = std::sync::Arc::new(tokio::sync::Semaphore::new(1));
         let free = slots.clone();
@@ -326,7 +328,7 @@ async fn aged_connection_drains_and_ends_streams() {
     let connection = tokio::time::timeout(TIMEOUT, request_rx.recv()).await.expect("a call").unwrap();
     assert!(connection.is_encrypted() && connection.expiry_error().is_none());
     let expired = async {
-        // A client sees the GOAWAY before sending a request, and would reconnect.
+        // Wait for the server's GOAWAY, which makes `ready` fail. A real client would then reconnect.
         while let Ok(next) = fixture.client.clone().ready().await {
             fixture.client = next;
             tokio::time::sleep(MAX_AGE / 10).await;
@@ -377,7 +379,7 @@ async fn incomplete_preface_times_out() {
         (ServerTls::disabled(Audience::Clients), FnService(|_: Request<Body>| async { empty_response() }));
     tokio::spawn(serve(incoming, tls, service, LIMITS, None, CancellationToken::new()));
     client.write_all(b"PRI ").await.unwrap();
-    // The server has sent its settings and read those bytes.
+    // Wait until the server has sent its SETTINGS frame and read the partial preface.
     client.readable().await.unwrap();
     tokio::time::sleep(Duration::from_millis(50)).await;
     tokio::time::pause();

@@ -45,7 +45,7 @@ fn deadline_exceeded(timeout: Duration) -> ApiError {
     ApiError::new(Reason::DeadlineExceeded, message)
 }
 
-/// The tower layer for all services of the client listener.
+/// A tower layer that limits open requests and their memory for all services of the client listener.
 #[derive(Clone)]
 pub struct MeteringLayer {
     limit: usize,
@@ -85,7 +85,7 @@ impl<S> tower::Layer<S> for MeteringLayer {
     }
 }
 
-/// See [`MeteringLayer`].
+/// A service wrapped by [`MeteringLayer`], which limits open requests and their memory.
 #[derive(Clone)]
 pub struct Metering<S> {
     inner: S,
@@ -107,7 +107,7 @@ where
     }
 
     fn call(&mut self, request: http::Request<TonicBody>) -> Self::Future {
-        // Health checks are answered on connections beyond the limit too.
+        // Health checks are answered even on connections that exceed the connection limit.
         let rejection = (!request.uri().path().starts_with("/grpc.health."))
             .then(|| request.extensions().get::<Connection>()?.rejection())
             .flatten();
@@ -142,7 +142,8 @@ where
             };
             let extensions = response.extensions_mut();
             let (messages, memory) = (extensions.remove(), extensions.remove());
-            // The slot is held until HTTP/2 has sent the whole response.
+            // The response body owns the request slot, so that it is released only when HTTP/2 has sent the whole
+            // response.
             Ok(response.map(|body| TonicBody::new(ResponseBody::new(body, messages, memory, (slot, unsent)))))
         })
     }

@@ -12,7 +12,7 @@ pub struct PageBudget {
 }
 
 impl PageBudget {
-    /// Creates a budget for up to `rows` rows.
+    /// Creates the budget of an empty page that takes up to `max_rows` rows.
     pub fn new(rows: usize) -> Self {
         Self { rows, bytes: MAX_PAGE_BYTES }
     }

@@ -14,12 +14,12 @@ use http_body::{Body, Frame};
 use parking_lot::Mutex;
 use tonic::Status;
 
-/// Frames up to this size are coalesced.
+/// HTTP/2 DATA frames up to this size are merged into one buffer.
 const SMALL_FRAME_BYTES: usize = 1024;
 /// Maximum size of a buffer of coalesced frames.
 const COALESCED_BYTES: usize = 16 * 1024;
 
-/// Received bytes in order.
+/// A FIFO queue of received request bytes that merges small frames.
 #[derive(Debug, Default)]
 struct ByteQueue {
     chunks: VecDeque<Bytes>,
@@ -63,7 +63,7 @@ impl ByteQueue {
 struct ReceiveBuffer {
     stream: RecvStream,
     queue: ByteQueue,
-    /// How the body ended, once that was received.
+    /// Whether the request body ended normally or with an error. `None` until its end is received.
     end: Option<Result<(), h2::Error>>,
     /// Wakes the task that reads the body.
     waker: Waker,
@@ -84,7 +84,7 @@ impl ReceiveBuffer {
 
     /// Returns `bytes` to the client's flow-control window.
     fn release_window(&mut self, bytes: usize) {
-        // This fails only if the stream has ended, when no window is needed.
+        // Ignore the error: it occurs only if the stream has ended, and then the client needs no more capacity.
         let _ = self.stream.flow_control().release_capacity(bytes);
     }
 

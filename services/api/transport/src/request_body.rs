@@ -22,8 +22,8 @@ use crate::call_limits::CallKind;
 use crate::metrics::Metrics;
 use crate::request_messages::{RequestMessage, RequestMessages};
 
-/// Time allowed to receive a message once it has its permit, plus one second per MiB. Also applies to the whole of a
-/// single-message request.
+/// Time allowed to receive a message once it has its memory permit; one second per MiB is added. A single-message
+/// request must also arrive within this time.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The empty message that tonic decodes in place of each message that bypasses it.
 const PLACEHOLDER_MESSAGE: [u8; GRPC_PREFIX_BYTES] = [0; GRPC_PREFIX_BYTES];
@@ -84,11 +84,11 @@ pub(crate) struct RequestBody {
     /// The length of a message that is waiting for its permit, and the future that acquires it.
     pending_permit: Option<(usize, BoxFuture<'static, Result<BytePermit, ApiError>>)>,
     partial: Option<PartialMessage>,
-    /// Received bytes that follow the last message, or wait for a permit.
+    /// Received bytes that are not yet part of a message, for example because the message is waiting for its permit.
     buffered: Bytes,
     /// When the current message must be complete.
     deadline: Option<Instant>,
-    /// Created lazily, because most messages arrive in one frame.
+    /// Fires at `deadline`. Created lazily, because most messages arrive in one frame.
     timer: Option<Pin<Box<Sleep>>>,
     /// The number of messages that have been given a permit.
     message_count: u64,
@@ -98,7 +98,7 @@ pub(crate) struct RequestBody {
 type FramePoll = Poll<Option<Result<Frame<Bytes>, Status>>>;
 
 impl RequestBody {
-    /// Wraps `inner`. Complete messages that bypass tonic are pushed to `received`.
+    /// Wraps `inner`. Complete messages that bypass tonic are pushed to `complete_messages`.
     pub fn new(
         inner: TonicBody,
         call: CallKind,
@@ -144,7 +144,7 @@ impl RequestBody {
     fn fail(&mut self, error: ApiError) -> FramePoll {
         self.metrics.count_rejection(&error);
         (self.ended, self.pending_permit, self.partial, self.deadline) = (true, None, None, None);
-        // Dropping the body opens the connection's window again.
+        // Drop the unread body, so that its bytes return to the connection's flow-control window.
         (self.inner, self.buffered) = (TonicBody::empty(), Bytes::new());
         Poll::Ready(Some(Err(error.into())))
     }
@@ -396,7 +396,7 @@ mod tests {
         }
     }
 
-    /// One chunk holds the end of a message and the start of the next. The first must not wait for the second's permit.
+    /// When one chunk contains two messages, the first is delivered without waiting for the second's memory permit.
     #[tokio::test(start_paused = true)]
     async fn message_does_not_wait_for_next_permit() {
         let budget = ByteBudget::new(10_000);

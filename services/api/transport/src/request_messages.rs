@@ -14,7 +14,7 @@ use tonic::{Extensions, Request, Status, Streaming};
 
 use crate::byte_budget::BytePermit;
 
-/// A message and its permit. The permit must live as long as the message.
+/// A request message with its reservation in the memory budget. The permit must live as long as the message.
 #[derive(Debug, Default)]
 pub struct RequestMessage {
     /// The encoded message, in its own allocation.
@@ -22,7 +22,7 @@ pub struct RequestMessage {
     pub permit: BytePermit,
 }
 
-/// A future that a message awaits before it acquires its permit. An error ends the request.
+/// A future that must complete before the next request message acquires its memory permit. An error ends the request.
 pub(crate) type MessageGate = BoxFuture<'static, Result<(), ApiError>>;
 
 /// The queue of a request's complete, unread messages. Stored in the request's extensions.
@@ -73,7 +73,7 @@ impl<T: Message + Default> RequestStream<T> {
         Self { placeholders: request.into_inner(), received }
     }
 
-    /// Leaves the next message in the HTTP/2 window until `gate` completes.
+    /// Delays reading the next message until `gate` completes, so that HTTP/2 flow control slows the client down.
     pub fn gate_next(&self, gate: MessageGate) {
         self.received.0.lock().gate = Some(gate);
     }

@@ -1,5 +1,5 @@
-//! Response bodies, passed to HTTP/2 as small copies so that a client that does not read pins no batches. Each copy
-//! holds its request's slot.
+//! Passes response bodies to HTTP/2 as small copies, so that a client that stops reading does not keep whole batches in
+//! memory. Each copy keeps its request's concurrency slot reserved.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -36,7 +36,7 @@ impl ResponseMessages {
     }
 }
 
-/// The permit that a response holds until it has been sent. Stored in the response's extensions.
+/// The memory reservation that a response keeps until it has been sent. Stored in the response's extensions.
 #[derive(Clone)]
 pub struct ResponseMemory(Arc<Mutex<Option<(BytePermit, ReadTimeoutGuard)>>>);
 
@@ -55,7 +55,7 @@ pub(crate) struct ResponseBody {
     messages: Option<BoxStream<'static, FramedMessages>>,
     /// The uncopied part of the last message or of tonic's last chunk.
     remaining: Bytes,
-    /// The permit for `remaining`.
+    /// The memory reservation for `uncopied_bytes`.
     permit: BytePermit,
     _memory: Option<(BytePermit, ReadTimeoutGuard)>,
     guards: Arc<RequestGuards>,
@@ -79,14 +79,15 @@ impl ResponseBody {
         }
     }
 
-    /// Copies as much of `remaining` as fits, and releases its permit once all is copied.
+    /// Copies as much of `uncopied_bytes` as fits into `output`, and releases the memory permit once all of it is
+    /// copied.
     fn copy_into(&mut self, output: &mut Vec<u8>) {
         let part = &self.remaining[..self.remaining.len().min(MAX_CHUNK_BYTES - output.len())];
         output.extend_from_slice(part);
         let copied = part.len();
         self.remaining.advance(copied);
         if self.remaining.is_empty() {
-            // An empty slice would keep the whole buffer alive.
+            // Replace the exhausted slice, because even an empty slice keeps the whole buffer alive.
             (self.remaining, self.permit) = (Bytes::new(), BytePermit::default());
         }
     }
@@ -124,7 +125,7 @@ impl Body for ResponseBody {
             && let Some(messages) = &mut this.messages
         {
             match messages.poll_next_unpin(context) {
-                // This buffer is already a copy and pins no batch.
+                // Send a medium-sized buffer as it is, because it is already a copy and keeps no batch in memory.
                 Poll::Ready(Some((messages, _released)))
                     if output.is_empty()
                         && (MIN_ZERO_COPY_BYTES..=MAX_CHUNK_BYTES).contains(&messages.len()) =>

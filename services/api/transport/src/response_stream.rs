@@ -12,7 +12,8 @@ use tonic::Status;
 use crate::exchange::ResetHandle;
 use crate::metrics::Metrics;
 
-/// The sending side. Dropped without [`ResponseStream::end`], the stream ends with OK.
+/// The sending side of a streaming response. If dropped without [`ResponseStream::end_with_error`], the stream ends
+/// with OK.
 pub struct ResponseStream<T> {
     /// Queues a response. The stream ends only when every clone and permit of this sender is dropped.
     pub sender: mpsc::Sender<T>,
@@ -20,8 +21,8 @@ pub struct ResponseStream<T> {
     _drain_guard: DrainGuard,
 }
 
-/// Starts the drain timeout however the stream ends. A client that does not read the rest holds memory that others
-/// need, and may itself be blocked until its requests are read.
+/// Starts the drain timeout when the response stream is dropped. The timeout is needed because a client that stops
+/// reading ties up memory, and may itself be blocked on sending.
 struct DrainGuard {
     reset: Option<ResetHandle>,
     timeout: Duration,
@@ -55,7 +56,7 @@ pub fn response_stream<T: Send + 'static>(
     )
 }
 
-/// The queued responses, then the status.
+/// Returns a stream that yields the queued responses and then the error status, if any.
 pub fn chain_status<T: Send + 'static>(
     receiver: ReceiverStream<T>,
     end: FinalStatus,
@@ -68,7 +69,7 @@ pub struct ReadTimeoutGuard(
     #[allow(dead_code, reason = "what counts is when it is dropped")] oneshot::Sender<Infallible>,
 );
 
-/// Resets the call of a client that does not read its response in time: others need the memory.
+/// Resets the call unless the returned guard is dropped within `timeout`, so that an unread response frees its memory.
 pub fn reset_unless_read(timeout: Duration, reset: Option<ResetHandle>) -> ReadTimeoutGuard {
     let (alive, dropped) = oneshot::channel();
     tokio::spawn(async move {
@@ -82,12 +83,12 @@ pub fn reset_unless_read(timeout: Duration, reset: Option<ResetHandle>) -> ReadT
 }
 
 impl<T: Send + 'static> ResponseStream<T> {
-    /// Ends the stream with an error, after what is queued.
+    /// Ends the stream with an error, which is sent after the queued responses.
     pub fn end(self, error: ApiError) {
         self.end_with(error.into());
     }
 
-    /// Ends the stream with a status, after what is queued.
+    /// Ends the stream with a gRPC status, which is sent after the queued responses.
     pub fn end_with(self, status: Status) {
         // Sending fails only if the client has disconnected.
         let _ = self.status_tx.send(status);

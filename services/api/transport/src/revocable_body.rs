@@ -1,5 +1,5 @@
-//! A response body for HTTP/1.1 clients such as browsers. The server holds a body for as long as its client does not
-//! read, so a reset drops the unsent part to free its memory.
+//! A response body for HTTP/1.1 clients such as browsers. The server would keep an unread body indefinitely, so
+//! resetting the call drops the unsent part to free its memory.
 
 use std::convert::Infallible;
 use std::pin::Pin;

@@ -11,7 +11,7 @@ use meridian_wire::{ApiError, Reason, v1};
 
 use crate::line::{LineSubject, parse_field};
 
-/// Limits how far ahead a draft may be, because all months before it are rated one by one.
+/// How far into the future an invoice may be drafted. Limited because every earlier month must be rated first.
 const MAX_DRAFT_AHEAD_MS: u64 = 400 * 86_400_000;
 
 pub(crate) struct Account<'a> {
@@ -55,7 +55,7 @@ impl TenantUsage {
         sum(self.by_day)
     }
 
-    /// Returns the part of this usage that is billed on a line of the same month.
+    /// Returns the quantity of this usage that the invoice line `subject` bills. The line must be for the same month.
     pub(crate) fn billed_on(&self, subject: &LineSubject, card: &Card) -> Counted {
         if !subject.covers(self.meter, &self.region, card) {
             return 0;
@@ -212,8 +212,8 @@ impl<'a> Account<'a> {
             .filter(|invoice| invoice.kind() == Kind::CreditNote)
     }
 
-    /// Returns the name of the last rate card assigned in `month`, or else of the first assigned later. The flag is
-    /// true in the first case.
+    /// Returns the name of the last rate card assigned to the organisation in `month`, with `true`. If there was none,
+    /// returns the first card assigned later, with `false`.
     pub(crate) fn card_name(&self, month: Month) -> Option<(&'a str, bool)> {
         let versions = self.history.versions();
         let from = versions.iter().rposition(|(at, _)| *at <= month.start()).unwrap_or(0);
@@ -224,7 +224,8 @@ impl<'a> Account<'a> {
         (from..end).rev().chain(end..versions.len()).find_map(name)
     }
 
-    /// Returns the terms that apply in `month`. No minimum is owed for a month without a rate card.
+    /// Returns which charges apply in `month`. A month without an assigned rate card is charged for usage only, with no
+    /// minimum.
     pub(crate) fn terms(&self, month: Month) -> Terms {
         match self.card_name(month) {
             Some((_, true)) if self.invoice(month).is_some_and(|invoice| invoice.is_final) => Terms::Final,
@@ -245,8 +246,8 @@ impl<'a> Account<'a> {
         load_prices(name, self.ledger.facts().card(name))
     }
 
-    /// Returns the rate card version that billed `month`, or that billed the next month if `month` was skipped. For an
-    /// open month, returns the latest version.
+    /// Returns the rate card version used on the invoice for `month`, or on the next invoice if `month` was skipped.
+    /// For a month not yet invoiced, returns the latest version.
     pub(crate) fn billed_prices(&self, month: Month) -> Result<Prices<'a>, ApiError> {
         match self.invoices.range(month..).next() {
             Some((invoice_month, invoice))
@@ -291,8 +292,8 @@ impl<'a> Account<'a> {
         })
     }
 
-    /// Returns a tenant's current name and labels, or those from when it left. The organisation's own share gets the
-    /// organisation's labels.
+    /// Returns a tenant's name and labels for an invoice, as of its last membership in the organisation. An id that is
+    /// no tenant of the organisation gets only the organisation's labels.
     pub(crate) fn invoice_tenant(&self, id: TenantId) -> v1::InvoiceTenant {
         let tenants = self.tenants.get_or_init(|| {
             let mut tenants = BTreeMap::new();

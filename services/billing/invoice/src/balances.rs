@@ -1,5 +1,5 @@
-//! Tracks each month's net billed amount: invoices minus refunds from adjustments and credit notes. Neither kind of
-//! refund may take it below 0, whichever comes first.
+//! Tracks each month's net billed amount: invoices minus refunds from adjustments and credit notes. Together, the
+//! refunds must never make that amount negative.
 
 use std::collections::BTreeMap;
 

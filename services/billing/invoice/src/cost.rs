@@ -17,7 +17,7 @@ use crate::prior_months;
 
 const DIMENSIONS: &str = "organisation, tenant, stream, region, principal, meter, day";
 
-/// Maximum number of labels listed in an error, and of organisations listed as omitted.
+/// Maximum number of names in a list of valid labels, or in the list of organisations omitted from a cost report.
 const MAX_LISTED_NAMES: usize = 100;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -26,8 +26,8 @@ enum GroupBy<'a> {
     Tenant,
     Meter,
     Label(&'a str),
-    /// Invoices do not record this dimension or the following ones, so a tenant's share of a line is split by its
-    /// usage.
+    /// Groups cost by stream. Invoices do not record streams, regions, principals or days, so for those dimensions a
+    /// tenant's share of a line is split by usage.
     Stream,
     Region,
     Principal,
@@ -137,8 +137,8 @@ pub fn cost_report(
     Ok(response)
 }
 
-/// Describes the cost recorded for a month after it was sealed. Such an adjustment counts towards the month that bills
-/// it.
+/// Returns notes about usage that arrived after `month` was sealed. Its cost is reported under the later month whose
+/// invoice bills it.
 fn late_cost_notes(account: &Account, month: Month) -> Vec<String> {
     let (name, mut notes) = (account.name(), Vec::new());
     let Some(last) = account.last_billed().filter(|last| month <= *last) else { return notes };
@@ -192,7 +192,7 @@ fn add_invoice(
     add_amount("", Amount::ZERO);
     let tenants: BTreeMap<u32, _> = document.tenants.iter().map(|tenant| (tenant.id, tenant)).collect();
     for Line { subject, shares, .. } in lines {
-        // An adjustment belongs to no day of this month.
+        // An adjustment for an earlier month cannot be attributed to a day of this month.
         let is_split = subject.meter().is_some() && (group_by != GroupBy::Day || subject.month() == month);
         let prices = account.billed_prices(subject.month()).ok().filter(|_| is_split);
         for (id, share) in shares {
@@ -226,8 +226,8 @@ fn add_invoice(
     Ok(())
 }
 
-/// Returns a tenant's usage on a line, by group key. Usage by stream and principal is recorded per month, so it covers
-/// the whole month.
+/// Returns a tenant's usage on an invoice line for each value of the `group_by` dimension. Usage by stream and
+/// principal is only recorded per month, so it covers the whole month.
 fn usage_weights(
     account: &Account,
     tenant: TenantId,
@@ -243,7 +243,8 @@ fn usage_weights(
     };
     if let GroupBy::Stream | GroupBy::Principal = group_by {
         let (facts, month) = (account.ledger.facts(), subject.month());
-        // The monthly detail would include days on which the tenant belonged to another organisation, or to none.
+        // Give no breakdown if the tenant had usage on days outside this organisation, because the monthly detail
+        // would expose that usage.
         let daily = account.ledger.daily_usage(tenant, month);
         let is_used = |day: &Day| daily.iter().any(|row| row.days[day.index()] > 0);
         if month.days().filter(is_used).any(|day| !account.owns_day(tenant, day)) {

@@ -101,8 +101,8 @@ impl<'a> InvoiceBalance<'a> {
         Ok(Self { invoice, notes, currency, lines, months: MonthBalances::for_account(&account)? })
     }
 
-    /// Returns the lines that a note for `line` can credit, grouped by month, with each month's limit. Line 0 means the
-    /// whole invoice.
+    /// Returns, for each billed month, the most that can be credited and the indexes of the creditable lines. A
+    /// `line_number` of 0 selects the whole invoice.
     fn sources(&self, line: u32) -> Vec<(Amount, Vec<usize>)> {
         let mut months: BTreeMap<Month, Vec<usize>> = BTreeMap::new();
         for (index, entry) in self.lines.iter().enumerate() {
@@ -138,8 +138,8 @@ impl<'a> InvoiceBalance<'a> {
             && months.into_iter().all(|(month, billed)| billed <= self.months.get(month, self.currency))
     }
 
-    /// Returns the amount that can be credited on `line`, or on the whole invoice for line 0. Amounts paid by credits
-    /// are not refunded.
+    /// Returns the amount that can still be credited on an invoice line, or on the whole invoice if `line_number` is 0.
+    /// Amounts paid by rate card credits are not refunded.
     fn max_credit(&self, line: u32) -> Result<Amount, ApiError> {
         let invoice_total: Amount = self.lines.iter().map(Line::amount).sum();
         if line > 0 {
@@ -170,8 +170,8 @@ impl<'a> InvoiceBalance<'a> {
         }
 
         let parts = self.allocate(line, requested);
-        // A note that cancels the invoice or a line reverses each share exactly, including negative shares, which have
-        // no weight.
+        // When the note cancels the whole invoice or line, negate each tenant's share exactly, because a proportional
+        // split would ignore negative shares.
         let is_full_credit = self.is_fully_credited_by(requested);
         let mut lines = Vec::new();
         for ((remaining, billed), part) in self.lines.iter().zip(&invoice.lines).zip(parts) {

@@ -38,7 +38,7 @@ pub(crate) fn set_lines(
     Ok(())
 }
 
-/// Sets a draft's sealing time and digest. The catalog assigns the number.
+/// Seals a draft invoice by setting its sealing time and digest. The catalog assigns the invoice number later.
 pub fn seal(draft: v1::Invoice, at: Timestamp, early: bool) -> v1::Invoice {
     let mut sealed = v1::Invoice { sealed_at_ms: at.0, early, ..draft };
     sealed.digest = digest(&sealed);

@@ -20,7 +20,8 @@ pub fn draft(ledger: &Ledger, organisation_id: u64, month: Month) -> Result<v1::
     for_account(&Account::new(ledger, organisation_id)?, month)
 }
 
-/// The draft of an organisation's last invoice. It also bills the shortfall of a commitment that ends in a later month.
+/// Drafts an organisation's last invoice, which also bills the shortfall of any spend commitment that ends in a later
+/// month.
 ///
 /// # Errors
 /// As [`draft`].
@@ -87,10 +88,11 @@ fn check_open(account: &Account, month: Month) -> Result<(), ApiError> {
     Err(ApiError::new(Reason::MonthSealed, message))
 }
 
-/// Checks that sealing `month` keeps the organisation's months in order. A month with nothing to bill may be skipped.
+/// Checks that sealing `month` keeps the organisation's invoices in month order. A month with nothing to bill may be
+/// skipped.
 ///
 /// # Errors
-/// MONTH_SEALED if this month or a later one is billed. MONTH_OPEN if an earlier one is not.
+/// MONTH_SEALED if `month` or a later month is already billed. MONTH_OPEN if an earlier month still needs an invoice.
 pub fn check_sealable(ledger: &Ledger, organisation_id: u64, month: Month) -> Result<(), ApiError> {
     let account = Account::new(ledger, organisation_id)?;
     check_open(&account, month)?;
@@ -127,8 +129,8 @@ pub fn find(
     account.invoice(month).cloned().map_or_else(|| for_account(&account, month), Ok)
 }
 
-/// Returns the id of the organisation that [`find`] resolves a name to, and that its errors describe. The organisation
-/// may be deleted.
+/// Returns the id of the organisation that [`find_invoice`] would use for `reference`, even if that organisation is
+/// deleted.
 pub fn resolve_organisation_id(
     ledger: &Ledger,
     reference: &v1::InvoiceRef,
@@ -151,9 +153,8 @@ fn resolve<'a>(
     Ok((Account::by_name(ledger, &reference.organisation, month)?, month))
 }
 
-/// Returns the months whose invoices would still charge or refund something, or whose usage cannot be rated. The
-/// remainder of a billed month goes on the invoice that follows the last billed month, which may be after
-/// `current_month`.
+/// Returns the months that still need an invoice, because they have a charge, a refund or usage that cannot be rated.
+/// Late usage of a billed month needs the next invoice, so the result may include a month after `current_month`.
 pub fn unbilled_months(ledger: &Ledger, organisation_id: u64, current_month: Month) -> Vec<Month> {
     let Ok(account) = Account::new(ledger, organisation_id) else { return Vec::new() };
     let mut month = account.last_billed().map_or(account.first_month, Month::next);
@@ -178,7 +179,7 @@ pub fn unbilled_months(ledger: &Ledger, organisation_id: u64, current_month: Mon
     months
 }
 
-/// Describes the commitment that only a final invoice would bill, if the organisation left in `month`.
+/// Describes the spend commitment shortfall that the organisation would owe if its final invoice were for `month`.
 fn open_commitment(account: &Account, month: Month) -> Option<String> {
     if account.terms(month) != Terms::All {
         return None;

@@ -12,7 +12,7 @@ use crate::account::{self, Account};
 use crate::line::{Line, parse_field};
 use crate::paging::Page;
 
-/// Collects the frames of one line while the ledger is replayed up to the invoice's cut.
+/// Collects the usage frames behind one invoice line while the ledger is replayed up to the invoice's cut.
 #[derive(Debug)]
 pub struct LineExplainer {
     line: v1::InvoiceLine,
@@ -20,7 +20,7 @@ pub struct LineExplainer {
     regions: Vec<RegionId>,
     /// The days that the line covers, for each tenant that has a share.
     days: BTreeMap<TenantId, Vec<Day>>,
-    /// For an adjustment, the offsets before which frames were billed by earlier invoices.
+    /// For an adjustment line, the offset in each usage lane up to which earlier invoices already billed.
     billed_ends: BTreeMap<Origin, Offset>,
     /// The quantity in each tenant's share that no frame has accounted for yet.
     unexplained: BTreeMap<TenantId, i128>,
@@ -48,7 +48,8 @@ impl LineExplainer {
         let subject = &line.subject;
         let meter = subject.meter().filter(|_| line.unit.is_some());
 
-        // A draft's rate card may have changed since the draft was computed.
+        // Use the rate card version named in the invoice, because the card may have changed since a draft was
+        // computed.
         let draft_card = ledger.facts().card_version(&invoice.rate_card, invoice.rate_card_version);
         let card = match draft_card
             .and_then(|version| version.card.as_deref().ok())
@@ -138,8 +139,8 @@ impl LineExplainer {
         };
         let mut frames: Vec<_> = self.page_entries.iter().map(frame).collect();
 
-        // Only an adjustment can include usage that no frame adds. On other lines, the difference stays visible as a
-        // sum that does not match.
+        // Add a row for usage that no frame explains, which is legitimate only on an adjustment line. On other lines
+        // it is left to show as a mismatched sum.
         let unexplained = std::mem::take(&mut self.unexplained);
         let is_adjustment = self.line.kind() == Kind::Adjustment;
         for (tenant, quantity) in

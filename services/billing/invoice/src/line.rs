@@ -13,7 +13,8 @@ use meridian_wire::{ApiError, Reason, v1};
 /// The tenant id for a share that belongs to the organisation itself.
 pub(crate) const NO_TENANT: TenantId = TenantId(0);
 
-/// The item and date range that a line bills. An adjustment or correction has the subject of the line that it amends.
+/// The item and date range that an invoice line bills. An adjustment or correction uses the same subject as the line it
+/// amends.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct LineSubject {
     pub(crate) item: Item,
@@ -135,7 +136,7 @@ impl Line {
         }
     }
 
-    /// Formats `counted` in the line's unit. Empty if the line has no unit.
+    /// Formats a raw meter count in the line's pricing unit. Empty if the line has no unit.
     pub(crate) fn quantity(&self, counted: i128) -> String {
         let Some(unit) = self.unit else { return String::new() };
         let size = unit.quantity(counted.unsigned_abs(), self.subject.month());

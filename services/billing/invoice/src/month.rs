@@ -10,8 +10,8 @@ use meridian_types::TenantId;
 use crate::account::TenantUsage;
 use crate::line::{Line, LineSubject, NO_TENANT, Share};
 
-/// Usage lines are split in proportion to each tenant's usage. Minimums, commitments and credits are split in
-/// proportion to what each tenant owes from the preceding lines.
+/// Rates a month into invoice lines, each split among the tenants. Usage lines are split by usage. Minimums,
+/// commitments and credits are split by what each tenant owes on the preceding lines.
 pub(crate) fn rate_lines(
     card: &Card,
     month: Month,

@@ -1,6 +1,6 @@
-//! An organisation's opening balance: the sums of the invoices that another cluster sealed before its backup was restored.
+//! An organisation's opening balance: the totals that it was invoiced in the cluster whose backup was restored.
 //!
-//! Only invoiced amounts count. Credit notes are left out, as they are within one cluster.
+//! Credit notes are left out, as they are when rating within one cluster.
 
 use meridian_rating::{Currency, Invoiced, InvoicedMonth, Item};
 use meridian_wire::{ApiError, Reason, v1};

@@ -118,8 +118,8 @@ impl PriorMonths {
         if terms == Terms::UsageOnly && used.is_empty() && billed.is_empty() {
             return Ok(());
         }
-        // Card versions are immutable. If the billed version does not cover a day that now has usage, fall back to a
-        // later one.
+        // If the rate card version that billed the month has no price for a day that now has usage, try later
+        // versions, because a version cannot be amended.
         let mut prices = account.billed_prices(month)?;
         let mut rated = month::rate_lines(prices.card, month, &used, terms, &mut self.carried);
         for later in [month, end] {

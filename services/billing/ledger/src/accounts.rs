@@ -1,4 +1,4 @@
-//! A region's usage by tenant. Daily totals are retained for ever, and per-window totals until the window is sealed.
+//! A region's usage by tenant. Daily totals are kept forever, and totals per usage window until that window is sealed.
 //!
 //! A window is never reported twice: usage that arrives for a sealed window becomes an adjustment.
 
@@ -20,7 +20,7 @@ const MAX_LISTED_ADJUSTMENTS: usize = 10_000;
 
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Account {
-    /// The current levels, indexed by [`Level`].
+    /// The tenant's current stored bytes and stream count, indexed by [`Level`].
     levels: [i128; 2],
     /// The sums for each day that had activity.
     days: Vec<(Day, UsageSums)>,
@@ -36,8 +36,8 @@ struct UsageSpan {
 }
 
 impl UsageSpan {
-    /// Returns the event for a level meter, which accrues over time. `None` for flows, which were added by the frames
-    /// that reported them.
+    /// Returns the ledger event for usage that accrues over time (storage or streams). `None` for other meters, because
+    /// their usage was already added by the frames that reported it.
     fn to_added_event(
         &self,
         frame: FramePosition,
@@ -60,14 +60,15 @@ impl UsageSpan {
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Accounts {
-    /// The window length, taken from the first seal.
+    /// The length of the usage windows, taken from the first seal frame.
     pub windows: Option<Windows>,
-    /// Windows that end by this time have been sealed and reported. Never decreases.
+    /// Usage windows that end by this time have been sealed (made final) and reported. Never decreases.
     pub sealed_through: Timestamp,
-    /// The time of the latest level change.
+    /// When any tenant's stored bytes or stream count last changed.
     changed_at: Timestamp,
     tenants: IdMap<TenantId, Account>,
-    /// Unsealed usage, keyed by any time within its window, because the window length is unknown before the first seal.
+    /// Usage in windows that are not sealed yet. The key is any time within the window, because the window length is
+    /// unknown before the first seal.
     open_windows: BTreeMap<Timestamp, IdMap<TenantId, UsageSums>>,
     pub adjustments: BTreeMap<Month, VecDeque<Adjustment>>,
 }
@@ -190,7 +191,7 @@ impl Accounts {
         true
     }
 
-    /// Reports the level usage accrued since the last sealed window.
+    /// Reports the storage and stream usage accrued since the last sealed usage window.
     pub fn report_accruing(
         &self,
         frame: FramePosition,
@@ -212,8 +213,8 @@ impl Accounts {
         self.open_windows.keys().next().map(|first| self.windows.unwrap_or_default().start_of(*first))
     }
 
-    /// Returns the time up to which levels are counted at `now`. No level change lies between that time and the end of
-    /// its month.
+    /// Returns the time up to which storage and stream usage has accrued at `now`. Stored bytes and stream counts do
+    /// not change between that time and the end of its month.
     pub fn horizon(&self, now: Timestamp) -> Timestamp {
         let furthest = Month::of(after(self.first_open_window().unwrap_or(now), MAX_CLOCK_JUMP_MS)).end();
         now.max(self.sealed_through).max(self.changed_at).min(furthest)

@@ -48,19 +48,20 @@ impl RangeSet {
 #[derive(Clone, Debug, Default, PartialEq)]
 struct BootReports {
     numbers: RangeSet,
-    /// The time covered by the highest-numbered report.
+    /// The time up to which the highest-numbered report covers usage.
     through: Timestamp,
     has_final_report: bool,
-    /// The time since which a report has been missing, and whether a restore explains it.
+    /// When a gap in the report numbers was first seen, and whether a region restore explains it. `None` if no report
+    /// is missing.
     gap: Option<(Timestamp, bool)>,
-    /// Whether a window was sealed without this boot's reports and none has arrived since.
+    /// Whether a usage window was sealed while reports from this node boot were missing, and they are still missing.
     missed_seal: bool,
 }
 
 /// How a report relates to the node's earlier reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Arrival {
-    /// The boot is already known, or the previous boot sent its final report.
+    /// No usage was lost: the node's current boot has reported before, or its previous boot sent a final report.
     Seamless,
     /// The node has never reported.
     NewNode,
@@ -71,7 +72,7 @@ pub(crate) enum Arrival {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Boots {
     boots: BTreeMap<(NodeId, Boot), BootReports>,
-    /// The boot, number and clock of each node's newest report, even if its time was not trusted.
+    /// The boot, report number and clock reading of each node's newest report, even if that clock was not trusted.
     clocks: BTreeMap<NodeId, (u64, u64, Timestamp)>,
 }
 
@@ -108,13 +109,14 @@ impl Boots {
             reports.through = through;
         }
         reports.has_final_report |= report.last;
-        // An old gap must not excuse a new difference.
+        // Clear `missed_seal` once no report is missing, so that an old gap cannot excuse a new difference.
         reports.missed_seal &= reports.gap.is_some();
         reports.gap = reports.numbers.first_missing().map(|_| reports.gap.unwrap_or((now, restored)));
         Some(arrival)
     }
 
-    /// Marks the boots that have a gap or have not reported up to `through`. Returns whether any was newly marked.
+    /// Sets `missed_seal` on each node boot that has missing reports or has not reported up to `through`. Returns
+    /// whether any was newly set.
     pub fn mark_missed(&mut self, through: Timestamp) -> bool {
         let mut any = false;
         for reports in self.boots.values_mut() {
@@ -143,7 +145,7 @@ impl Boots {
         self.clocks.get(&node).map(|(_, _, clock)| *clock)
     }
 
-    /// Emits a difference for reports that are currently missing. It is no longer emitted once they arrive.
+    /// Emits a reconciliation difference for each node boot whose usage reports are still missing.
     pub fn report_differences(&self, now: Timestamp, watermark: Timestamp, emit: &mut dyn FnMut(Difference)) {
         for (&(node, boot), reports) in &self.boots {
             let is_superseded = self.newest(node).is_some_and(|newest| !std::ptr::eq(newest, reports));

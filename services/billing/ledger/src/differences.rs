@@ -4,17 +4,17 @@ use std::collections::VecDeque;
 
 use meridian_types::{NodeId, StreamId, TenantId, Timestamp};
 
-/// The number of differences that a region retains from applying frames.
+/// Maximum number of usage discrepancies that a region keeps. The oldest is dropped first.
 const MAX_DIFFERENCES: usize = 10_000;
 
 /// The reconciliation check that found a difference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Check {
-    /// Compares gateway counts with the log.
+    /// Compares the ingress bytes that gateways counted with the bytes stored in the log.
     Gateways,
     /// Compares a lane with its mirrors.
     Regions,
-    /// Compares the frames received with those expected.
+    /// Checks that no node's usage reports are missing.
     Reports,
 }
 

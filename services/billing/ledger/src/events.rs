@@ -9,18 +9,18 @@ use meridian_wire::v1;
 
 use crate::facts::Facts;
 
-/// An effect of a frame on the ledger.
+/// An effect of a usage frame on the ledger.
 ///
 /// The events give two views of the same usage. All [`UsageAdded`] events, including those from
-/// [`TestLedger::report_accruing`](crate::Ledger::report_accruing), sum to the daily usage. So do all [`SealedUsage`] and
+/// [`Ledger::report_accruing`](crate::Ledger::report_accruing), sum to the daily usage. So do all [`SealedUsage`] and
 /// [`Adjustment`] events once the windows are sealed. Zero amounts are not emitted.
 #[derive(Clone, Debug, PartialEq)]
 pub enum LedgerEvent {
     /// Usage was added to a day. Used to explain a total.
     Added(UsageAdded),
-    /// A window's usage is final. Used to export usage.
+    /// A usage window was sealed, so its total is final and can be exported.
     Sealed(SealedUsage),
-    /// Usage was recorded outside its window. Used to export usage.
+    /// Usage was recorded as an adjustment instead of in its own usage window. Exported alongside sealed usage.
     Adjusted(Adjustment),
     /// An invoice or credit note was sealed. Its number identifies it.
     Invoice(Arc<v1::Invoice>),
@@ -45,7 +45,7 @@ pub struct UsageAdded {
     pub window: Timestamp,
     /// The day that the usage counts towards.
     pub day: Day,
-    /// Negative if less was stored than a sealed window reported.
+    /// The usage in the meter's unit. Negative if less was stored than a sealed usage window reported.
     pub counted: i128,
     pub source: UsageSource,
 }
@@ -70,11 +70,12 @@ pub enum UsageSource {
         /// The end offset, exclusive.
         end: Offset,
     },
-    /// Bytes or streams were stored during windows that the frame seals.
+    /// Storage or stream usage that accrued over `seconds` in the usage windows that this frame seals.
     Stored { seconds: u64 },
-    /// Bytes or streams were stored during windows that are still open. Attributed to the region's last frame.
+    /// Storage or stream usage that accrued over `seconds` in usage windows that are not sealed yet. Attributed to the
+    /// region's last frame.
     Accruing { seconds: u64 },
-    /// The amount stored during sealed windows differs from what they reported.
+    /// A late change to the storage or stream usage of usage windows that were already sealed.
     Correction,
 }
 
@@ -95,8 +96,8 @@ impl UsageSource {
     }
 }
 
-/// A tenant's usage in a newly sealed window. Windows of one day that have no changes and are sealed by the same frame
-/// are merged.
+/// A tenant's final usage in a newly sealed usage window. Consecutive windows of one day without changes are merged if
+/// the same frame seals them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SealedUsage {
     pub region: RegionId,
@@ -110,30 +111,30 @@ pub struct SealedUsage {
 }
 
 impl SealedUsage {
-    /// Returns an id that is the same for every reader.
+    /// Returns an id for this record that is the same for every reader of the usage stream.
     pub fn id(&self) -> String {
         format!("window-{}-{}-{}-{}", self.region, self.from.0, self.tenant, self.meter)
     }
 }
 
-/// Usage that counts towards its day but is not part of any window's total.
+/// Usage that counts towards its day's total but towards no usage window, for example because it arrived late.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Adjustment {
     /// The frame that reported the usage.
     pub frame: FramePosition,
     pub tenant: TenantId,
     pub meter: Meter,
-    /// The start of the window being adjusted. If there are several, the first one of the day.
+    /// The start of the usage window being adjusted. If several windows of a day are affected, the earliest.
     pub window: Timestamp,
     /// The start of the window in which the adjustment was recorded.
     pub booked_window: Timestamp,
-    /// Negative if the adjustment reduces usage.
+    /// The usage in the meter's unit. Negative if the adjustment reduces usage.
     pub counted: i128,
     pub reason: AdjustmentReason,
 }
 
 impl Adjustment {
-    /// Returns an id that is the same for every reader.
+    /// Returns an id for this adjustment that is the same for every reader of the usage stream.
     pub fn id(&self) -> String {
         let FramePosition { origin, offset } = self.frame;
         format!("adjustment-{origin}-{offset}-{}-{}-{}", Day::of(self.window), self.tenant, self.meter)
@@ -151,7 +152,7 @@ pub enum AdjustmentReason {
     ClockAhead,
     /// The usage had a timestamp more than a year old and is recorded at the current time.
     ClockBehind,
-    /// The usage's window was sealed while most clocks were ahead.
+    /// The usage window was sealed too early, because most of the region's clocks were ahead.
     SealedAhead,
 }
 
@@ -174,7 +175,7 @@ impl fmt::Display for AdjustmentReason {
     }
 }
 
-/// An optional event callback. Events are not computed if there is none.
+/// An optional callback for ledger events. Without one, the events are not even built.
 pub(crate) struct Watcher<'a>(pub Option<&'a mut dyn FnMut(LedgerEvent)>);
 
 impl Watcher<'_> {

@@ -24,7 +24,7 @@ pub struct CardVersion {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Facts {
     applied_through: u64,
-    /// Facts that arrived out of order and wait for an earlier one.
+    /// Billing facts that arrived out of order, by number. They are applied once all earlier facts have arrived.
     pending: BTreeMap<u64, v1::BillingFact>,
     metering: Option<v1::Metering>,
     /// Each region's name and the time at which its metering started.
@@ -47,7 +47,7 @@ impl Facts {
         self.applied_through
     }
 
-    /// Returns the metering start time and window length.
+    /// Returns when metering started and the length of its usage windows.
     pub fn metering(&self) -> Option<&v1::Metering> {
         self.metering.as_ref()
     }
@@ -101,8 +101,8 @@ impl Facts {
         self.organisation(*self.organisations.by_name.get(name)?)
     }
 
-    /// Returns the id of the organisation that last owned the tenant on `day`, unless an earlier owner has already
-    /// sealed an invoice covering that day.
+    /// Returns the id of the organisation that pays for the tenant's usage on `day`. That is the day's last owner,
+    /// unless an earlier owner has already been invoiced for the day.
     pub fn owner(&self, tenant: TenantId, day: Day) -> Option<u64> {
         self.organisations.owner(tenant, day)
     }

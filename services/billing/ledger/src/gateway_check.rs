@@ -13,12 +13,14 @@ use meridian_types::{StreamId, TenantId, Timestamp};
 use crate::differences::{Check, Difference, Differences};
 use crate::time::{MINUTE, after};
 
-/// Exceeds both the delay between a batch's commit and its response, and the expected clock skew.
+/// Minimum time between comparisons of gateway and log totals. It exceeds both the delay between a batch's commit and
+/// its response, and the expected clock skew.
 const ROUND_MARGIN_MS: u64 = 2 * MINUTE;
-/// An event before a round appears in the totals of that round or the next, and is evaluated one round later.
+/// Number of comparison rounds for which an exemption lasts. Its cause may take two rounds to reach the totals, which
+/// are evaluated one round later.
 const EXEMPT_ROUNDS: u8 = 3;
 
-/// A number of bytes of difference that count as explained, whenever they surface.
+/// Bytes of mismatch between gateway and log totals that an exemption excuses, even if the mismatch shows up later.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Allowance {
     bytes: Counted,
@@ -30,14 +32,15 @@ struct Allowance {
 pub(crate) struct IngressTotals {
     pub log: Counted,
     pub counted: Counted,
-    /// How far the log may exceed the gateways' count: doubtful bytes, plus differences already reported.
+    /// Bytes by which the log may exceed the gateways' count: publishes with an unknown outcome, plus mismatches
+    /// already reported.
     pub allowed_excess: Counted,
     allowed_deficit: Counted,
 }
 
 impl IngressTotals {
-    /// Returns `[excess, deficit]`: logged bytes that gateways have not counted in `other`, and counted bytes that the
-    /// log lacks in `other`.
+    /// Returns `[excess, deficit]` in bytes: how far this log total exceeds the gateway total of `other`, and how far
+    /// this gateway total exceeds the log total of `other`.
     fn discrepancy(&self, other: &Self) -> [Counted; 2] {
         [
             self.log.saturating_sub(other.counted + other.allowed_excess),
@@ -49,25 +52,26 @@ impl IngressTotals {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Balance {
     pub current: IngressTotals,
-    /// The totals at the previous round.
+    /// The stream's ingress totals at the previous comparison round.
     previous: IngressTotals,
-    /// The allowances for an excess and for a deficit.
+    /// The excused bytes for an excess in the log and for a deficit, in that order.
     allowances: [Option<Allowance>; 2],
     /// Whether the stream existed before metering began.
     pub predates_metering: bool,
-    /// Whether the next round checks this stream.
+    /// Whether the stream must be checked in the next comparison round.
     pub is_queued: bool,
 }
 
 /// A known reason for gateways and the log to differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Exemption {
-    /// Gateways and shards start counting an existing stream at different moments. This is not reported.
+    /// Metering has just begun, and gateways and shards start counting an existing stream at different moments. The
+    /// resulting mismatch is not reported.
     Start,
     Restore,
     NodeMissing,
-    /// A node first reports in a later boot, as most do when metering begins. An earlier boot may have been killed
-    /// before reporting.
+    /// A node's first usage report is not from its first boot, so an earlier boot may have been killed before
+    /// reporting. This is common when metering begins.
     EarlierBoots,
 }
 
@@ -86,9 +90,9 @@ impl Exemption {
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct GatewayCheck {
-    /// The remaining rounds of each [`Exemption`].
+    /// For each [`Exemption`], the number of comparison rounds for which it still applies.
     exempt_rounds: [u8; 4],
-    /// The time of the last round.
+    /// When gateway and log totals were last compared.
     round_at: Timestamp,
 }
 
@@ -97,9 +101,9 @@ impl GatewayCheck {
         self.exempt_rounds[exemption as usize] = EXEMPT_ROUNDS;
     }
 
-    /// Starts a round if one is due, given that all shards have been read up to `through`.
+    /// Starts a comparison round if one is due. All shards must have been read up to `through`.
     pub fn start_round(&mut self, through: Timestamp, now: Timestamp) -> Option<Round> {
-        // Clocks may have been set back.
+        // Keep the last comparison time out of the future, in case clocks were set back.
         self.round_at = self.round_at.min(now);
         if through < after(self.round_at, ROUND_MARGIN_MS) {
             return None;
@@ -147,7 +151,8 @@ impl Round {
                 unexplained[side] -= explained;
                 *bytes -= explained;
             }
-            // An idle stream cannot mask a difference.
+            // Drop the allowance once it is used up or the stream is idle, because only new traffic can hide a
+            // mismatch.
             allowance.take_if(|allowance| is_idle || allowance.bytes == 0);
         }
         current.allowed_excess += discrepancy[0];

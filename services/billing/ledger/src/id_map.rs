@@ -1,12 +1,12 @@
-//! A fast hash map for ids. Every row needs a lookup, and the cluster assigns the ids itself, so clients cannot provoke
-//! collisions.
+//! A fast hash map keyed by ids, for the lookup that every usage row needs. A weak hash is safe because the cluster
+//! assigns the ids, so clients cannot provoke collisions.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
 
 pub(crate) type IdMap<K, V> = HashMap<K, V, BuildHasherDefault<IdHasher>>;
 
-/// Fibonacci hashing.
+/// A fast, non-cryptographic hasher for integer ids, using Fibonacci hashing.
 #[derive(Default)]
 pub(crate) struct IdHasher(u64);
 

@@ -5,7 +5,8 @@ use meridian_wire::v1;
 
 use crate::time::{MINUTE, after};
 
-/// How long a mirror may appear to be ahead of its origin. The two are read at different times, with different clocks.
+/// How long a mirror may appear to be ahead of its origin before that is reported. The two are scanned at different
+/// times, with different clocks.
 pub(crate) const MIRROR_LEAD_GRACE_MS: u64 = 30 * MINUTE;
 
 /// Orders the scans of a shard. The reading region's incarnation comes first, because a shard may be shorter after a
@@ -18,13 +19,14 @@ pub(crate) struct LaneMarks {
     pub end: Offset,
     pub bytes: u64,
     pub advanced_at: Timestamp,
-    /// Two earlier end offsets, oldest first and at least [`MIRROR_LEAD_GRACE_MS`] apart. They allow comparing a lane
-    /// that is never idle.
+    /// Two earlier end offsets with their times, oldest first and at least [`MIRROR_LEAD_GRACE_MS`] apart. They let a
+    /// mirror be compared with its origin even if the lane is never idle.
     pub checkpoints: [(Offset, Timestamp); 2],
-    /// Whether the lane skipped deleted frames, in which case `bytes` may be an estimate.
+    /// Whether the lane skipped deleted frames, in which case `appended_bytes` may be an estimate.
     pub estimated: bool,
     pub stored_bytes: u64,
-    /// When `stored_bytes` last changed. No change is recorded before this time, so the level is never negative.
+    /// When `stored_bytes` last changed. Later changes are never dated earlier, so that stored bytes are never negative
+    /// at any time.
     pub changed_at: Timestamp,
     scan_version: ScanVersion,
 }
@@ -44,7 +46,8 @@ impl LaneMarks {
         }
     }
 
-    /// Advances the marks. Returns the new bytes, and how many of them this region never fetched.
+    /// Advances the lane's end offset and byte total to `reading`. Returns the new bytes, and how many of them this
+    /// region never fetched.
     pub fn advance(&mut self, reading: &v1::LaneReading, at: Timestamp) -> (u64, u64) {
         let new_bytes = reading.bytes.saturating_sub(self.bytes);
         let unfetched =

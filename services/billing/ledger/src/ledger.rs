@@ -1,5 +1,5 @@
-//! The usage ledger, built by applying the frames of `system/usage`. Each region's lanes are applied independently and
-//! by id, so the ledger is a function of its cut.
+//! The usage ledger, built by applying the frames of `system/usage`. Regions are applied independently and frames refer
+//! to ids rather than names, so the same cut always yields the same ledger.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ use crate::events::{FramePosition, LedgerEvent, Watcher};
 use crate::facts::Facts;
 use crate::region::RegionLedger;
 
-/// A frame arrived on an incarnation's lane after a later incarnation's lane had started.
+/// A usage frame from an older incarnation of a region arrived after frames from a newer incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "usage frames from origin {origin} arrived after frames from origin {later}: replay the frames in \
@@ -30,7 +30,7 @@ pub struct OutOfOrderError {
 pub struct DailyUsage {
     pub region: RegionId,
     pub meter: Meter,
-    /// Indexed by [`Day::index`](meridian_rating::Day::index).
+    /// The usage on each day of the month, indexed by [`Day::index`](meridian_rating::Day::index).
     pub days: [Counted; 31],
 }
 
@@ -43,7 +43,7 @@ pub struct DetailedUsage<'a> {
     /// `None` if the usage is not attributed to a principal.
     pub principal: Option<&'a str>,
     pub meter: Meter,
-    /// Always greater than 0.
+    /// The usage in the meter's unit. Always greater than 0.
     pub counted: Counted,
 }
 
@@ -56,8 +56,8 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// Applies an event. An offset that was already applied is ignored, and an undecodable value is recorded as a
-    /// difference.
+    /// Applies one event of the `system/usage` stream. An offset that was already applied is ignored, and an
+    /// undecodable value is recorded as a reconciliation difference.
     ///
     /// # Errors
     /// [`OutOfOrderError`], leaving the ledger unchanged.
@@ -139,13 +139,13 @@ impl Ledger {
         &self.facts
     }
 
-    /// Returns the time through which the region's windows are sealed, or 0 if none is.
+    /// Returns the time through which the region's usage windows are sealed, or 0 if none is sealed.
     pub fn watermark(&self, region: RegionId) -> Timestamp {
         self.regions.get(&region).map(RegionLedger::watermark).unwrap_or_default()
     }
 
-    /// Returns the lowest watermark of all regions. Regions without nodes are included, because facts do not cover
-    /// nodes.
+    /// Returns the time through which every region has sealed its usage windows. Regions without nodes count too,
+    /// because the ledger does not know which regions have nodes.
     pub fn sealed_through(&self) -> Timestamp {
         let regions = self.facts.regions().map(|(id, _)| id).chain(self.regions.keys().copied());
         regions.map(|region| self.watermark(region)).min().unwrap_or_default()

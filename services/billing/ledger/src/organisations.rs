@@ -1,4 +1,4 @@
-//! The history of organisations, and of which one owned a tenant on each day.
+//! The history of organisations, including which organisation owned each tenant on each day.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -52,10 +52,10 @@ pub(crate) struct Organisations {
     pub by_id: BTreeMap<u64, OrganisationHistory>,
     /// The id of the newest organisation with each name.
     pub by_name: BTreeMap<String, u64>,
-    /// Each tenant's owners, in fact order.
+    /// Each tenant's periods of ownership, in the order of the billing facts that started them.
     tenures: BTreeMap<TenantId, Vec<Tenure>>,
-    /// The organisations that sealed an invoice while owning days of the month, with those days as a bitmask by
-    /// [`Day::index`]. The masks are disjoint.
+    /// For each tenant and month, the organisations that have invoiced some of its days, with those days as a bitmask
+    /// by [`Day::index`]. The masks are disjoint.
     billed_days: BTreeMap<(TenantId, Month), Vec<(u64, u32)>>,
 }
 
@@ -106,12 +106,12 @@ impl Organisations {
         }
     }
 
-    /// Records that the organisation sealed `month`. The days that it may have billed stay assigned to it, so that no
-    /// other organisation bills them again.
+    /// Records that the organisation was invoiced for `month`. Its tenants' days up to then stay assigned to it, so
+    /// that no other organisation is billed for them again.
     pub fn seal(&mut self, at: Timestamp, id: u64, month: Month) {
         let tenants = self.by_id.get(&id).map(|history| history.tenants.clone()).unwrap_or_default();
-        // Include the previous month: its adjustments are on this invoice, and a slow clock may date a tenant's move
-        // in that month.
+        // Include the previous month, because its adjustments are on this invoice and a slow clock may date a tenant's
+        // move in that month.
         for month in [month.previous(), month] {
             for &tenant in &tenants {
                 let owned_days =

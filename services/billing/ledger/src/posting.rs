@@ -12,23 +12,24 @@ use crate::time::{MAX_CLOCK_JUMP_MS, after};
 /// The times at which a frame's usage is recorded.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Timing {
-    /// The window that the frame's flows are added to.
+    /// The start of the usage window that receives the frame's ingress, egress, transfer and requests.
     pub window: Timestamp,
-    /// The time at which the frame's levels change.
+    /// When the frame's changes to stored bytes and stream counts take effect.
     pub at: Timestamp,
     pub current_window: Timestamp,
-    /// Windows that end by this time are sealed.
+    /// Usage windows that end by this time are sealed, so their totals are final.
     pub sealed_through: Timestamp,
-    /// The reason that the frame is not recorded at its reported time, if any.
+    /// Why the frame's usage is recorded at the current time instead of its reported time. `None` if the reported time
+    /// is used.
     pub moved_reason: Option<AdjustmentReason>,
-    /// The adjustment reason to use if the frame's window is sealed.
+    /// The adjustment reason to use if the frame's usage window is already sealed.
     pub late_reason: AdjustmentReason,
 }
 
 pub(crate) struct Posting<'a, 'w> {
     pub frame: FramePosition,
     pub timing: Timing,
-    /// The day that contains the window.
+    /// The day that contains the frame's usage window.
     pub day: Day,
     pub flows: Vec<(TenantId, [Counted; 4])>,
     pub levels: Vec<((TenantId, Timestamp), [i128; 2])>,
@@ -59,8 +60,8 @@ impl<'a, 'w> Posting<'a, 'w> {
         });
     }
 
-    /// Returns when a level change reported for `at` takes effect. No change is backdated by more than
-    /// [`MAX_CLOCK_JUMP_MS`].
+    /// Returns when a change of stored bytes or stream count takes effect. A change reported more than
+    /// [`MAX_CLOCK_JUMP_MS`] before the last sealed window is moved to the end of that window.
     pub fn effective_time(&self, at: Timestamp) -> Timestamp {
         if after(at, MAX_CLOCK_JUMP_MS) < self.timing.sealed_through {
             self.timing.sealed_through
@@ -74,7 +75,8 @@ impl<'a, 'w> Posting<'a, 'w> {
     }
 }
 
-/// Adds to the last row or starts a new one. A tenant's streams are usually adjacent in a frame.
+/// Adds `delta` to the last row if it has the same key, or else starts a new row. Checking only the last row suffices
+/// because a tenant's streams are usually adjacent in a frame.
 fn accumulate<K: Eq, T: AddAssign + Copy + Default, const N: usize>(
     rows: &mut Vec<(K, [T; N])>,
     key: K,

@@ -117,7 +117,7 @@ impl<'a> Query<'a> {
             Dimension::Stream if labels.stream.is_empty() || self.group_by.contains(&Dimension::Tenant) => {
                 labels.stream.to_owned()
             }
-            // Different tenants may have streams with the same name.
+            // Prefix the stream with its tenant, because different tenants may have streams with the same name.
             Dimension::Stream => format!("{}/{}", labels.tenant, labels.stream),
             Dimension::Region => self.facts.region_label(labels.region),
             Dimension::Principal => labels.principal.to_owned(),
@@ -144,8 +144,8 @@ impl<'a> Query<'a> {
             day: None,
         };
 
-        // Details are stored per month, so they are shown only if all days of the month fall into one row. Otherwise
-        // the usage has no stream.
+        // Usage by stream and principal is stored per month, so it can be shown only if all the month's days are
+        // visible and fall into one row. Otherwise the usage is reported without a stream.
         let by_organisation = self.group_by.contains(&Dimension::Organisation);
         if Dimension::needs_detail(&self.group_by, self.request)
             && let Some(&(_, Some(first))) = days.first()
@@ -196,7 +196,8 @@ impl<'a> Query<'a> {
     }
 }
 
-/// Encodes the keys of the row that precedes a page, so that new rows do not shift pages. Tokens sort like their keys.
+/// Builds a page token from the group keys of the previous page's last row, so that new rows do not shift pages. Tokens
+/// sort like their keys.
 fn page_token(keys: &[String]) -> String {
     let mut token = String::new();
     for key in keys {

@@ -11,10 +11,10 @@ use meridian_wire::v1::usage_frame::Frame;
 
 use crate::time::{Windows, after};
 
-/// A lane takes 85 bytes at most, so a frame stays under 256 KiB.
+/// Maximum lane readings in one usage frame. A reading takes at most 85 bytes, so the frame stays under 256 KiB.
 const MAX_LANES_PER_FRAME: usize = 2_500;
 
-/// Scans one shard for one term of leadership.
+/// Produces the usage readings of one shard for as long as this node stays its leader.
 #[derive(Clone, Debug)]
 pub struct Reader {
     node: NodeId,
@@ -39,7 +39,8 @@ impl Reader {
         }
     }
 
-    /// Whether a scan is due: at the start, then once per interval and at the end of each window.
+    /// Whether the shard should be scanned now: at the start, then once per reporting interval and at the end of each
+    /// usage window.
     pub fn is_due(&self, now: Timestamp) -> bool {
         let now = now.max(self.since);
         self.last_scan.is_none_or(|(at, lanes)| {

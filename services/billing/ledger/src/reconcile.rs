@@ -58,7 +58,8 @@ impl Ledger {
     }
 
     fn for_each_difference(&self, emit: &mut dyn FnMut(RegionId, Difference)) {
-        // A lane's first frame may be unreadable, before the region has any known time.
+        // Date no difference before metering began. A difference may have no time if its lane's first frame was
+        // unreadable.
         let metering_start = Timestamp(self.facts().metering().map_or(0, |metering| metering.since_ms));
         for (&id, region) in &self.regions {
             let mut emit = |difference: Difference| {

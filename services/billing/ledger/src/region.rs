@@ -18,9 +18,9 @@ use crate::region_clock::{ClockVerdict, RegionClock};
 use crate::streams::{ShardScan, Streams};
 use crate::time::{DAY, MAX_CLOCK_JUMP_MS, MAX_CLOCK_LEAD_MS, Windows, after, format_utc, frame_time};
 
-/// The number of months before the watermark for which per-stream usage is retained.
+/// Number of months for which per-stream usage is kept, counted back from the last sealed usage window.
 const DETAIL_MONTHS: usize = 13;
-/// The maximum total size of the frames that wait for a seal.
+/// Maximum total size of the future-dated usage frames that are set aside until the next seal frame.
 const MAX_PARKED_BYTES: usize = 32 << 20;
 
 /// A frame that carries a node's timestamp.
@@ -31,7 +31,7 @@ enum TimedFrame {
 }
 
 impl TimedFrame {
-    /// Returns the reporting node, the window and the frame's creation time.
+    /// Returns the reporting node, the start of the frame's usage window, and the frame's creation time.
     fn times(&self) -> (NodeId, Timestamp, Timestamp) {
         let (node, window, at) = match self {
             Self::Counts(frame) => (frame.node, frame.window_ms, frame.at_ms),
@@ -46,7 +46,7 @@ impl TimedFrame {
 pub(crate) struct MonthTotals {
     /// The ingress that gateways have counted.
     pub counted: Counted,
-    /// Bytes read, by origin region. This region's own bytes are ingress, and the rest are transfer.
+    /// Bytes found in shard scans, by origin region. Bytes from this region are ingress, and the rest are transfer.
     pub read: BTreeMap<RegionId, Counted>,
 }
 
@@ -58,21 +58,22 @@ pub(crate) struct RegionLedger {
     pub boots: Boots,
     pub totals: BTreeMap<Month, MonthTotals>,
     pub differences: Differences,
-    /// The stream creations and deletions of all facts up to this number have been applied.
+    /// The number of the last billing fact whose stream creations and deletions have been applied.
     pub lifecycle_through: u64,
-    /// The `through_ms` of the last seal, whether or not its time was accepted.
+    /// The `through_ms` of the last seal frame, even if that frame's time was rejected.
     pub reported_through: Timestamp,
     clock: RegionClock,
     /// The time up to which each shard has been fully scanned.
     shards: BTreeMap<ShardId, Timestamp>,
-    /// Frames with future timestamps, and their sizes. The next seal shows whether the node's clock is wrong or the
-    /// region was down.
+    /// Usage frames with future timestamps, with their sizes in bytes. They wait for the next seal frame, which shows
+    /// whether the node's clock is wrong or the region was down.
     parked: VecDeque<(FramePosition, TimedFrame, usize)>,
     parked_bytes: usize,
     gateway_check: GatewayCheck,
-    /// The time of the first seal after the last restore, or `u64::MAX` until that seal arrives.
+    /// The time of the first seal frame after the region was last restored, or `u64::MAX` until that frame arrives.
     restored_at: Option<Timestamp>,
-    /// When a lane's baseline was last taken.
+    /// When a lane that predates metering was last scanned for the first time. Its existing bytes are not billed as
+    /// ingress.
     baseline_at: Option<Timestamp>,
     /// The time of the last warning about each node's clock.
     clock_warnings: BTreeMap<NodeId, Timestamp>,
@@ -124,7 +125,7 @@ impl RegionLedger {
         self.unpark(MAX_PARKED_BYTES, watcher);
     }
 
-    /// Posts the oldest parked frames until at most `bytes` remain parked.
+    /// Records the usage of the oldest set-aside frames until at most `max_parked_bytes` remain.
     fn unpark(&mut self, bytes: usize, watcher: &mut Watcher<'_>) {
         while self.parked_bytes > bytes
             && let Some((frame, timed, size)) = self.parked.pop_front()
@@ -153,7 +154,8 @@ impl RegionLedger {
                 self.post_readings(*shard, readings, &mut posting);
                 if readings.through_ms != 0 {
                     let through = self.shards.entry(*shard).or_default();
-                    // Discard progress that was reported by a fast clock once that clock is corrected.
+                    // Cap the shard's scan time, so that progress reported by a fast clock is discarded once the clock
+                    // is corrected.
                     *through = clamp_through(readings.through_ms).max(*through).min(latest);
                 }
             }
@@ -175,7 +177,8 @@ impl RegionLedger {
             }
             Arrival::AfterKill => self.gateway_check.add_exemption(Exemption::NodeMissing),
         }
-        // However late the report is, it may cover bytes that the log has lost or that are part of a baseline.
+        // Excuse mismatches from a report dated before a restore or a first scan, because it may count bytes that the
+        // log lost or that predate metering.
         if restored {
             self.gateway_check.add_exemption(Exemption::Restore);
         }
@@ -208,7 +211,7 @@ impl RegionLedger {
         }
     }
 
-    /// Decides when to record a frame that reports `window` and time `at`.
+    /// Decides the time and usage window in which to record a frame that reports `window` and time `at`.
     fn timing_for(&mut self, window: Timestamp, at: Timestamp) -> Timing {
         let moved_reason = if !self.clock.try_admit(at) {
             Some(AdjustmentReason::ClockAhead)
@@ -330,7 +333,7 @@ impl RegionLedger {
         self.accounts.windows.unwrap_or_default()
     }
 
-    /// Returns the time up to which windows are both sealed and in the past.
+    /// Returns the time up to which usage windows are both sealed and in the past.
     pub fn watermark(&self) -> Timestamp {
         if self.is_sealed_ahead() {
             self.windows().start_of(self.clock.get())
@@ -344,7 +347,7 @@ impl RegionLedger {
         self.clock.latest()
     }
 
-    /// Returns the time up to which levels are counted.
+    /// Returns the time up to which storage and stream usage has accrued.
     pub fn horizon(&self) -> Timestamp {
         self.accounts.horizon(self.now())
     }

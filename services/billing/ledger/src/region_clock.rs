@@ -4,27 +4,28 @@ use meridian_types::Timestamp;
 
 use crate::time::{DAY, MAX_CLOCK_JUMP_MS, MAX_CLOCK_LEAD_MS, after};
 
-/// How long seals must keep reporting a time more than [`MAX_CLOCK_JUMP_MS`] ahead before it is accepted.
+/// How long seal frames must keep reporting a time more than [`MAX_CLOCK_JUMP_MS`] ahead before the clock jump is
+/// accepted.
 const JUMP_CONFIRMATION_MS: u64 = 7 * DAY;
 
-/// The result of checking the time in a seal.
+/// The result of checking the current time that a seal frame reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ClockVerdict {
     Accepted,
-    /// The time is too far ahead, and that of the previous seal was not.
+    /// The seal frame's time has just jumped too far ahead to be trusted.
     Jumped,
-    /// The time is too far ahead, like that of the previous seal.
+    /// The seal frame's time is still too far ahead after an earlier jump.
     StillAhead,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct RegionClock {
-    /// The time of the last accepted seal or, before any seal, of the first frame.
+    /// The time of the last trusted seal frame or, before any seal frame, of the first usage frame.
     accepted: Option<Timestamp>,
     highest: Timestamp,
-    /// The latest time admitted from a frame since the last accepted seal.
+    /// The latest time admitted from any usage frame since the last trusted seal frame.
     latest: Timestamp,
-    /// The time in the last seal, whether or not it was accepted.
+    /// The time in the last seal frame, whether or not it was trusted.
     pub last_reported: Option<Timestamp>,
     jumped_to: Option<Timestamp>,
 }
@@ -43,7 +44,7 @@ impl RegionClock {
         after(self.get(), if self.last_reported.is_some() { MAX_CLOCK_LEAD_MS } else { MAX_CLOCK_JUMP_MS })
     }
 
-    /// Returns whether a frame may report `time`, and if so advances `latest` to it.
+    /// Returns whether a usage frame's `time` is plausible, and if so advances `latest_frame_time` to it.
     pub fn try_admit(&mut self, time: Timestamp) -> bool {
         if self.accepted.is_none() {
             self.accept(time);

@@ -11,10 +11,12 @@ use meridian_wire::v1::usage_frame::Frame;
 
 use crate::time::{MINUTE, Windows, after};
 
-/// A row takes 70 bytes at most, so with its principals a frame stays under 256 KiB.
+/// Maximum rows in one usage report. A row takes at most 70 bytes, so with its principal names the frame stays under
+/// 256 KiB.
 const MAX_ROWS_PER_FRAME: usize = 2_000;
 const MAX_NAME_BYTES_PER_FRAME: usize = 100_000;
-/// Limits for when reports cannot be written: excess windows are merged, and excess rows lose their principal.
+/// Maximum number of usage windows buffered while reports cannot be written. Beyond that, the oldest windows are
+/// merged.
 const MAX_PENDING_WINDOWS: usize = 48;
 const MAX_PENDING_ROWS: usize = 500_000;
 
@@ -36,7 +38,7 @@ pub struct Counts {
 }
 
 type Key = (TenantId, Option<StreamId>, Option<String>);
-/// Ingress bytes, doubtful bytes, egress bytes and requests, by key.
+/// Ingress bytes, doubtful bytes, egress bytes and requests, by tenant, stream and principal.
 type Rows = BTreeMap<Key, [u64; 4]>;
 
 fn add(rows: &mut Rows, key: Key, counts: [u64; 4]) {
@@ -53,9 +55,9 @@ pub struct Reporter {
     since: Timestamp,
     windows: Windows,
     number: u64,
-    /// Unreported counts, by window.
+    /// Counts not yet reported, by the start of their usage window.
     pending: BTreeMap<Timestamp, Rows>,
-    /// Everything counted before this time has been added.
+    /// All usage counted before this time has been passed to `add`.
     added_at: Option<Timestamp>,
     /// The creation time of the last report, and the time up to which it was complete.
     last_report: Option<(Timestamp, Timestamp)>,
@@ -96,8 +98,9 @@ impl Reporter {
         }
     }
 
-    /// Returns the reports that are due: one at the start, one at the end of each window, and one per interval while
-    /// there are counts. Do not call it while earlier reports are unstored; counts accumulate in the meantime.
+    /// Returns the usage reports that are due: one at startup, one at the end of each usage window, and one per
+    /// interval while there are counts. Do not call it until earlier reports are stored; counts accumulate in the
+    /// meantime.
     pub fn due_reports(&mut self, now: Timestamp) -> Vec<v1::UsageFrame> {
         let now = now.max(self.since);
         let through = self.added_at.unwrap_or(now);
@@ -131,7 +134,7 @@ impl Reporter {
                 reports.push(report);
             }
         }
-        // Only the last report may advance `through_ms`.
+        // Only the last report advances `through_ms`, because the period is not fully reported until then.
         let report = reports
             .pop()
             .unwrap_or_else(|| self.new_report(self.windows.start_of(now), now, previous_through));

@@ -119,7 +119,7 @@ pub(crate) struct ShardScan {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Streams {
     pub table: StreamTable,
-    /// The streams that the next round of the gateway check evaluates.
+    /// The streams whose gateway and log ingress totals must be compared in the next check.
     check_queue: Vec<Key>,
     /// Interned principal names, shared between rows.
     principals: BTreeSet<Arc<str>>,
@@ -196,7 +196,8 @@ impl Streams {
         month.ingress += Counted::from(new_bytes);
         posting.add_flow(split_key(key), Flow::Ingress, new_bytes, source);
         stream.balance.current.log += Counted::from(new_bytes);
-        // Bytes recovered from an earlier incarnation may have been counted by a node that no longer exists.
+        // Allow the log to exceed the gateway count by bytes recovered from an earlier incarnation, because the node
+        // that counted them may no longer exist.
         if origin != posting.frame.origin {
             stream.balance.current.allowed_excess += Counted::from(new_bytes);
         }
@@ -234,13 +235,14 @@ impl Streams {
         }
     }
 
-    /// Runs a round of the gateway check on the streams that were published to.
+    /// Compares gateway and log ingress totals for the streams that were published to.
     pub fn run_check(&mut self, region: RegionId, mut round: Round, differences: &mut Differences) {
         let table = &mut self.table;
         self.check_queue.retain(|key| {
             let stream = table.entry(*key);
             let mut local_lanes = stream.lanes.iter().filter(|((origin, _), _)| origin.region == region);
-            // The last bytes of a deleted stream may never be read, and an estimate proves nothing.
+            // Skip deleted streams, whose last bytes may never be scanned, and lanes whose byte count is only an
+            // estimate.
             if stream.deleted_at.is_some() || local_lanes.any(|(_, marks)| marks.estimated) {
                 return false;
             }
@@ -295,8 +297,8 @@ impl Streams {
             let Some(used) = used else { continue };
             row(id, None, Meter::Transfer, used.transfer);
 
-            // Gateway counts only apportion the log's ingress. If they exceed it, every principal's share is scaled
-            // down equally.
+            // The log decides the ingress billed, and gateway counts only divide it among principals. If the counts
+            // exceed the log, every share is scaled down equally.
             let counted =
                 used.shares.iter().map(|(_, share)| share.ingress).sum::<Counted>().max(used.ingress).max(1);
             let mut unattributed = used.ingress;

@@ -14,7 +14,7 @@ pub(crate) enum Flow {
 }
 
 impl Flow {
-    /// Indexed by `Flow as usize`.
+    /// The meter of each kind of summed usage, indexed by `Flow as usize`.
     pub const METERS: [Meter; 4] = [Meter::Ingress, Meter::Egress, Meter::Transfer, Meter::Requests];
 }
 
@@ -25,12 +25,12 @@ pub(crate) enum Level {
 }
 
 impl Level {
-    /// Indexed by `Level as usize`.
+    /// The meter of each kind of usage that accrues over time, indexed by `Level as usize`.
     pub const METERS: [Meter; 2] = [Meter::Storage, Meter::Streams];
 }
 
-/// Accumulates changes of a level so that its integral can be computed without storing them: a change of `d` at `t`
-/// adds `d × (until − t)`. Changes may arrive in any order, and a constant level needs no updates.
+/// Accumulates changes to stored bytes or a stream count, so that the integral over time can be computed without
+/// storing each change: a change of `d` at `t` adds `d × (until − t)`. Changes may arrive in any order.
 ///
 /// Arithmetic is modulo 2^128, which is exact for every result that fits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -55,7 +55,8 @@ impl LevelChanges {
         self.weighted = self.weighted.wrapping_add(other.weighted);
     }
 
-    /// Integrates a level that starts as `level` at `from` and then has these changes, none of them after `until`.
+    /// Returns the integral over `from..until` of a value that starts at `level` and then undergoes these changes. No
+    /// change may be later than `until`.
     pub fn integral(self, level: i128, from: Timestamp, until: Timestamp) -> Counted {
         if until <= from {
             return 0;
@@ -66,12 +67,13 @@ impl LevelChanges {
     }
 }
 
-/// A tenant's flows and level changes in one window or day.
+/// A tenant's summed usage, and its changes in stored bytes and stream count, in one usage window or day.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct UsageSums {
-    /// Indexed by [`Flow`]. These sum 64-bit values, so they cannot overflow in practice.
+    /// Totals of ingress, egress, transfer and requests, indexed by [`Flow`]. They sum 64-bit values, so they cannot
+    /// overflow in practice.
     pub flows: [Counted; 4],
-    /// Indexed by [`Level`].
+    /// Changes in stored bytes and stream count, indexed by [`Level`].
     pub levels: [LevelChanges; 2],
 }
 
@@ -99,8 +101,8 @@ pub(crate) fn to_signed(counted: Counted) -> i128 {
     i128::try_from(counted).unwrap_or(i128::MAX)
 }
 
-/// Returns the value for `key` in a short sorted list, inserting a default if it is missing. Such a list needs a tenth
-/// of a map's memory.
+/// Returns the value for `key` in a short sorted list, inserting a default if it is missing. A list is used because it
+/// needs a tenth of a map's memory.
 pub(crate) fn entry<K: Ord, V: Default>(list: &mut Vec<(K, V)>, key: K) -> &mut V {
     let search = match list.last() {
         Some((last, _)) if *last == key => Ok(list.len() - 1),

@@ -9,9 +9,10 @@ pub(crate) const MINUTE: u64 = 60 * SECOND;
 pub(crate) const HOUR: u64 = 60 * MINUTE;
 pub(crate) const DAY: u64 = 24 * HOUR;
 
-/// A time further than this from the region's present is not trusted. This also bounds every loop over days.
+/// A timestamp further than this from the region's current time is not trusted. The limit also bounds every loop over
+/// days.
 pub(crate) const MAX_CLOCK_JUMP_MS: u64 = 400 * DAY;
-/// How far a frame may be ahead of the present time in the last seal.
+/// How far a usage frame's timestamp may be ahead of the time in the region's last seal frame.
 pub(crate) const MAX_CLOCK_LEAD_MS: u64 = 15 * MINUTE;
 /// The first day of the year 9999. Sums of earlier times do not overflow, and the calendar covers their months.
 const MAX_TIMESTAMP_MS: u64 = 253_370_764_800_000;
@@ -35,7 +36,8 @@ pub(crate) fn format_utc(time: Timestamp) -> String {
     format!("{} {hour:02}:{minute:02}:{second:02} UTC", Day::of(time))
 }
 
-/// The window length: a whole number of seconds that divides an hour, so that no window spans two days.
+/// Divides time into usage windows of one length in milliseconds. The length is a whole number of seconds that divides
+/// an hour, so no window spans two days.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Windows(u64);
 
@@ -64,13 +66,13 @@ impl Windows {
         (self.0 / 2).min(10 * SECOND)
     }
 
-    /// Returns the interval after a report of `rows` rows. The stream is retained for ever, so rows are limited to 20 a
-    /// second.
+    /// Returns how long to wait after a report of `rows` rows. Reporting is limited to 20 rows a second, because the
+    /// usage stream is retained forever.
     pub fn scaled_interval(self, rows: usize, max_ms: u64) -> u64 {
         (rows as u64).saturating_mul(SECOND / 20).min(max_ms).max(self.interval())
     }
 
-    /// Returns how long a finished window waits for missing reports.
+    /// Returns how long after a usage window ends it may be sealed despite missing reports.
     pub fn grace(self) -> u64 {
         (5 * self.0).clamp(10 * SECOND, 5 * MINUTE)
     }

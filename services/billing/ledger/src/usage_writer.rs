@@ -19,9 +19,9 @@ use crate::time::{DAY, MAX_CLOCK_LEAD_MS, MINUTE, SECOND, Windows, after, before
 
 /// The size limit for the facts in one frame. A larger fact gets its own frame.
 const MAX_FRAME_BYTES: usize = 200_000;
-/// Each stream lifecycle record takes at most 35 bytes.
+/// Maximum stream creations and deletions in one frame. Each takes at most 35 bytes.
 const MAX_LIVES_PER_FRAME: usize = 5_000;
-/// The limit per frame kind. The remainder is written in the next step.
+/// Maximum frames of one kind produced per step. The rest are produced in the next step.
 const MAX_FRAMES_PER_STEP: usize = 16;
 
 /// The local node's view of its region and the catalog.
@@ -53,13 +53,13 @@ struct ClockSample {
     elapsed: u64,
 }
 
-/// Produces a region's usage frames for one term of leadership.
+/// Produces a region's usage frames for as long as this node leads the usage shard.
 #[derive(Clone, Debug, Default)]
 pub struct UsageWriter {
     clocks: BTreeMap<NodeId, ClockSample>,
-    /// The estimated present and the elapsed time at the previous step.
+    /// The region's estimated current time, and the writer's elapsed milliseconds, at the previous step.
     last_step: Option<(Timestamp, u64)>,
-    /// The elapsed time at which the estimated present last jumped.
+    /// The writer's elapsed milliseconds when its estimate of the current time last jumped.
     steady_since: u64,
 }
 
@@ -70,7 +70,8 @@ impl UsageWriter {
         let empty_region = RegionLedger::default();
         let region = ledger.regions.get(&view.origin.region).unwrap_or(&empty_region);
         let seal = self.next_seal(region, view, now);
-        // The seal goes first, because it carries the present time against which stream lifecycle times are checked.
+        // Write the seal frame first, because it carries the current time against which stream creation and deletion
+        // times are checked.
         let has_present = seal.is_some() || region.reported_present().is_some();
         let mut frames: Vec<Frame> = seal.map(Frame::Seal).into_iter().collect();
         frames.extend(fact_frames(ledger.facts(), &view.outbox).into_iter().map(Frame::Facts));
@@ -112,7 +113,8 @@ impl UsageWriter {
         if elapsed.saturating_sub(self.steady_since) >= windows.grace() {
             through = through.max(before(present, windows.grace()));
         } else if region.watermark().0 > 0 && through > after(region.watermark(), DAY) {
-            // A brief clock error must not seal whole months.
+            // Do not seal more than a day ahead until the clock has been steady, so that a brief clock error cannot
+            // seal whole months.
             through = region.watermark();
         }
         let through = windows.start_of(through);
@@ -144,7 +146,8 @@ impl UsageWriter {
         let mut clocks = vec![now.max(Timestamp(view.metering.since_ms))];
         for &node in view.nodes.iter().filter(|node| **node != view.node) {
             let Some(reported) = region.boots.clock(node) else { continue };
-            // A report that predates this writer may be a window old, in which case the last seal is more recent.
+            // Start from the last seal frame's time if it is later, because a report sent before this writer started
+            // may be a whole usage window old.
             let clock = reported.max(region.reported_present().unwrap_or_default());
             let sample = self.clocks.entry(node).or_insert(ClockSample { reported, clock, elapsed });
             if sample.reported != reported {
@@ -154,8 +157,8 @@ impl UsageWriter {
         }
         clocks.sort_unstable();
         let present = clocks[(clocks.len() - 1) / 2];
-        // If the local clock is far ahead of the others, the region may have been down and fresh reports may be in
-        // flight.
+        // Distrust the estimate if the local clock is far ahead of it, because the region may have been down and fresh
+        // reports may be in flight.
         let is_reliable = 2 * clocks.len() > view.nodes.len() && now <= after(present, MAX_CLOCK_LEAD_MS);
         (is_reliable || elapsed >= windows.grace()).then_some(present)
     }
@@ -193,8 +196,8 @@ fn lifecycle_frames(facts: &Facts, view: &UsageWriterView, written_through: u64)
         (facts.lifecycle_events_after(written_through), written_through, Vec::new());
     loop {
         let (chunk, later) = rest.split_at(rest.len().min(MAX_LIVES_PER_FRAME));
-        // Deleting a tenant may delete more streams than fit in a frame. That fact is complete only with the last of
-        // them.
+        // Count a fact as written only once all its events are, because deleting a tenant may delete more streams than
+        // fit in a frame.
         let through_fact = later.first().map_or(facts.applied_through(), |(fact, _)| fact - 1);
         let lives = chunk.iter().map(|(_, life)| v1::StreamLife { at_ms: life.at_ms.max(since.0), ..*life });
         frames.push(v1::StreamLives { after_fact, through_fact, lives: lives.collect() });

@@ -22,22 +22,25 @@ use meridian_transport::metrics::QuotaLabel;
 
 /// Interval at which the ledger is read and the gauges are updated.
 const LEDGER_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of limits that have a gauge.
+/// Maximum number of quota limits that export a usage gauge.
 const MAX_GAUGES: usize = 100;
-/// This many demands fit into one message between nodes, whatever the length of their subjects' names.
+/// Maximum quota demands in one report to another node. This many always fit in a message, however long the subjects'
+/// names are.
 const MAX_REPORTED_DEMANDS: usize = 20_000;
 
 fn label(allowance: &Allowance) -> QuotaLabel {
     QuotaLabel { subject: allowance.subject.clone(), quota: allowance.kind.name() }
 }
 
-/// State that is carried from one round of sharing to the next.
+/// State kept between the periodic recomputations of this node's share of each quota.
 #[derive(Default)]
 struct ShareState {
     last_round: Duration,
-    /// Whether the last report contained demands. If so, one more report must clear them.
+    /// Whether the last report to other nodes contained quota demands. If so, one more report must be sent to clear
+    /// them.
     reported_demand: bool,
-    /// At most one report is in flight to each node, so an unresponsive node blocks nothing.
+    /// The task sending a demand report to each node. There is at most one per node, so an unresponsive node blocks
+    /// nothing.
     sends: BTreeMap<NodeId, JoinHandle<()>>,
 }
 
@@ -91,7 +94,8 @@ fn apply_quotas(meter: &UsageMeter, state: &Catalog) {
             metrics.quota_waited_seconds.remove(&label(removed));
         }
     }
-    // The catalog enforces these two limits, and the proposing node counts their rejections.
+    // Remove the rejection counters of stream and partition limits separately, because the catalog enforces those
+    // limits and they have no allowance here.
     for (id, account) in &previous.tenants {
         let now = state.billing().tenant_quota(*id).map(|quota| (quota.streams, quota.partitions));
         let (streams, partitions) = now.unwrap_or_default();
@@ -165,7 +169,7 @@ async fn run_ledger_polling(meter: &UsageMeter) {
         sleep(LEDGER_POLL_INTERVAL).await;
         let accounts = meter.gateway().quota_table().accounts();
         if !accounts.is_empty() {
-            // On failure, the previous values stay in effect.
+            // If the ledger cannot be read, the previous usage values stay in effect.
             let _ = read_ledger(meter, &accounts).await.inspect_err(|error| {
                 tracing::debug!(%error, "failed to read the tenants' stored and mirrored bytes");
             });

@@ -15,11 +15,11 @@ use crate::price::Price;
 pub struct Card {
     pub(crate) currency: Currency,
     pub(crate) issuer: String,
-    /// Sorted and contiguous: each period starts on the day after the previous one ends.
+    /// The pricing periods, sorted and contiguous: each starts on the day after the previous one ends.
     pub(crate) periods: Vec<Period>,
-    /// Sorted by date. Commitments never share a month.
+    /// The spend commitments, sorted by date. No two share a month.
     pub(crate) commitments: Vec<DatedAmount>,
-    /// Sorted in the order in which the credits are consumed.
+    /// The credits, in the order in which they are consumed.
     pub(crate) credits: Vec<DatedAmount>,
 }
 
@@ -35,11 +35,11 @@ pub(crate) struct Period {
     pub(crate) from: Day,
     pub(crate) until: Day,
     pub(crate) minimum: FixedPoint,
-    /// In the order of [`Meter::ALL`].
+    /// The prices of each meter, in the order of [`Meter::ALL`].
     pub(crate) prices: [Prices; Meter::ALL.len()],
 }
 
-/// A commitment or a credit.
+/// A named amount with a date range: a spend commitment or a credit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DatedAmount {
     pub(crate) name: String,

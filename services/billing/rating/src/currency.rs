@@ -79,7 +79,7 @@ impl Currency {
 impl FromStr for Currency {
     type Err = CurrencyError;
 
-    /// Ignores case, because Stripe uses lower-case codes.
+    /// Parses a currency code, ignoring case because Stripe uses lower-case codes.
     fn from_str(text: &str) -> Result<Self, CurrencyError> {
         let mut currencies = CODES
             .iter()

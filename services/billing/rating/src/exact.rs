@@ -137,14 +137,14 @@ pub(crate) fn mul_div(a: u128, b: u128, divisor: u128) -> Option<(u128, u128)> {
 /// An unrounded sum of money: `units + remainder / divisor`, in units of 10⁻¹⁸.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ExactSum {
-    /// `None` after an overflow.
+    /// The whole part of the sum, in units of 10⁻¹⁸. `None` after an overflow.
     units: Option<u128>,
     remainder: u128,
     divisor: u128,
 }
 
 impl ExactSum {
-    /// Creates a zero sum for prices that are quoted per `divisor` counted units.
+    /// Creates a zero sum for prices that are quoted per `divisor` base units of a meter.
     pub(crate) fn with_divisor(divisor: u128) -> Self {
         Self { units: Some(0), remainder: 0, divisor }
     }

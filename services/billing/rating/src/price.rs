@@ -20,7 +20,7 @@ pub(crate) enum PricingModel {
     Package { size: FixedPoint, price: FixedPoint },
 }
 
-/// A tier starts where the previous one ends. Only the last tier has no upper limit.
+/// One price tier. It starts where the previous tier ends, and only the last tier has no upper limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Tier {
     pub(crate) up_to: Option<FixedPoint>,
@@ -28,19 +28,19 @@ pub(crate) struct Tier {
     pub(crate) flat_fee: FixedPoint,
 }
 
-/// The position of some days' usage within the month's cumulative usage.
+/// The span of a month's cumulative usage that a run of consecutive days accounts for.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct UsageRange {
-    /// The usage before these days.
+    /// The month's usage before the first day of the run.
     pub(crate) from: Counted,
-    /// The usage up to and including these days.
+    /// The month's usage up to and including the last day of the run.
     pub(crate) to: Counted,
     pub(crate) month_total: Counted,
 }
 
 impl Price {
-    /// Returns the cost of `used` and the steps that explain it. Consecutive ranges cost exactly as much as their
-    /// union.
+    /// Returns the cost of `usage_range` and the calculation steps to show on the invoice. Consecutive ranges cost
+    /// exactly as much as their union.
     pub(crate) fn cost(&self, used: UsageRange, month: Month) -> (ExactSum, Vec<String>) {
         let size = self.unit.size(month);
         let format_quantity = |counted| format!("{} {}", self.unit.quantity(counted, month), self.unit);
@@ -81,7 +81,7 @@ impl Price {
                     if in_tier > 0 {
                         cost.add_fraction(tier.price, in_tier);
                         steps.push(format!("tier {number}: {} × {}", format_quantity(in_tier), tier.price));
-                        // The flat fee is charged to the days on which the tier is reached.
+                        // Charge a tier's flat fee only once, in the range of days in which usage enters the tier.
                         if tier.flat_fee > FixedPoint::ZERO && from <= start && start < to {
                             cost.add_multiple(tier.flat_fee, 1);
                             steps.push(format!("tier {number}: flat fee of {}", tier.flat_fee));

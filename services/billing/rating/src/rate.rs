@@ -17,7 +17,7 @@ type DailyCounts = [Counted; 31];
 #[derive(Clone, Debug)]
 pub struct MonthUsage<'a> {
     month: Month,
-    /// In the order of [`Meter::ALL`].
+    /// For each meter in the order of [`Meter::ALL`], the daily usage by region.
     meters: [BTreeMap<&'a str, DailyCounts>; Meter::ALL.len()],
 }
 
@@ -65,18 +65,18 @@ pub struct Charge {
 /// The state that an organisation's earlier months carry into the next.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CarryOver {
-    /// Usage, minimums and shortfalls that were billed early, which count towards commitments.
+    /// Each month's spend towards commitments: usage, minimums, and shortfalls that were billed early.
     spent: BTreeMap<(Currency, Month), Amount>,
     /// The amount used of each credit, by name.
     credits_used: BTreeMap<(Currency, String), Amount>,
-    /// Months that another cluster has invoiced.
+    /// The months that the original cluster had invoiced before this cluster was restored from its backup.
     invoiced: BTreeMap<(Currency, Month), InvoicedMonth>,
 }
 
 /// The amounts that another cluster had invoiced to an organisation before its backup was restored.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Invoiced {
-    /// The charges before credits.
+    /// Each month's invoiced charges, before credits.
     pub months: BTreeMap<(Currency, Month), InvoicedMonth>,
     /// The amount used of each credit, by name.
     pub credits: BTreeMap<(Currency, String), Amount>,
@@ -85,9 +85,9 @@ pub struct Invoiced {
 /// The charges of one month in [`Invoiced`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct InvoicedMonth {
-    /// Charged for usage.
+    /// The amount charged for usage.
     pub usage: Amount,
-    /// Charged beyond usage, to reach a minimum or a commitment.
+    /// The amount charged beyond usage, to reach a minimum or a spend commitment.
     pub shortfall: Amount,
 }
 
@@ -102,9 +102,9 @@ impl From<Invoiced> for CarryOver {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Terms {
     All,
-    /// No minimum, and no commitment.
+    /// Only usage is charged, without a monthly minimum or spend commitment.
     UsageOnly,
-    /// All terms, for the organisation's last month. A commitment that has started is due now.
+    /// All terms apply, and this is the organisation's last month, so an unexpired spend commitment is due now.
     Final,
 }
 
@@ -149,7 +149,8 @@ impl Card {
 
         let used = total(&charges);
         let mut spent = if let Some(invoiced) = carry_over.invoiced.get(&(currency, month)) {
-            // The month's minimum is already invoiced, and further usage first uses up the shortfall that was paid.
+            // The month was partly invoiced before a restore. Its minimum is already paid, so further usage first uses
+            // up the shortfall paid then.
             let covered = used.min(invoiced.shortfall);
             if covered > Amount::ZERO {
                 let step = format!(
@@ -190,7 +191,8 @@ impl Card {
                     commitment.amount - total_spent,
                     step,
                 ));
-                // If the organisation stays after all, the commitment's last month must not bill this again.
+                // Count an early-billed shortfall as spend, so that the commitment's last month does not bill it again
+                // if the organisation stays.
                 if last_day < commitment.until {
                     spent += commitment.amount - total_spent;
                 }

@@ -24,7 +24,7 @@ pub(crate) fn error_at(text: &str, offset: usize, message: impl Into<String>) ->
 }
 
 impl<'a> Section<'a> {
-    /// Rejects any key that is not in `keys`.
+    /// Wraps a TOML table, rejecting any key that is not in `keys`.
     pub(crate) fn new(
         text: &'a str,
         table: &'a DeTable<'a>,

@@ -37,7 +37,7 @@ pub(crate) enum Destination {
 
 #[derive(Clone)]
 pub(crate) enum HttpKind {
-    /// A webhook, with the number of events per request.
+    /// A webhook, with the number of CloudEvents sent per request.
     Webhook(usize),
     Stripe(ServiceMapping),
     Lago(ServiceMapping),
@@ -60,7 +60,7 @@ pub(crate) struct DatabaseConfig {
     pub port: u16,
     pub name: String,
     pub user: String,
-    /// Contains only lower-case letters, digits and `_`.
+    /// The PostgreSQL schema. Contains only lower-case letters, digits and `_`.
     pub schema: String,
     pub sslmode: SslMode,
 }

@@ -12,11 +12,11 @@ use crate::record::Record;
 use crate::retry::{Retry, SinkEvent};
 use crate::retry_file::{DeferredRecord, RetryFile};
 
-/// How long after its day usage without an organisation is kept. An organisation that gets the tenant on that day pays for the whole
-/// day, and that fact can arrive late from a region that was cut off.
+/// How long usage of a tenant without an organisation is kept for export after its day ends. The tenant may turn out to
+/// have joined an organisation that day, because such news can arrive late from a disconnected region.
 const UNASSIGNED_RETENTION_MS: u64 = 7 * 86_400_000;
 
-/// The reason that a round ended early.
+/// The reason that an export pass over the usage stream ended early.
 pub(crate) enum RoundError {
     /// The usage stream is temporarily unreadable.
     Source(SinkError),
@@ -120,7 +120,8 @@ impl Deliverer<'_> {
                 }
             }
         }
-        // Store these only after the rest is accepted, or every run that gives up before then would add them again.
+        // Set aside the ineligible records only after the rest is accepted. Otherwise every run that gives up earlier
+        // would add them to the file again.
         self.set_aside(&mut ineligible, rejected_file)?;
         self.unassigned.add(&unassigned).map_err(RoundError::Fatal)?;
         self.commit_position(to, sent, skipped)

@@ -1,5 +1,5 @@
-//! Reads the facts of all lanes ahead of the usage, because one region's usage may belong to a tenant that only another
-//! region's lane names.
+//! Reads the billing facts of all lanes before any usage, because one region's usage may belong to a tenant that is
+//! named only in another region's lane.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,8 @@ use crate::source::{Source, StreamExtent, read_chunk};
 
 #[derive(Default)]
 pub(crate) struct FactsReader {
-    /// Receives only fact frames, as if they came from one lane. Facts are ordered by their own numbers.
+    /// A ledger that is given only billing facts, as if they came from one lane. Merging lanes is safe because facts
+    /// are ordered by their own numbers.
     ledger: Ledger,
     next_offsets: BTreeMap<Origin, Offset>,
 }

@@ -1,5 +1,4 @@
-//! Follows `system/usage` for one sink, in rounds. Each round reads up to where the stream ended when the round
-//! started.
+//! Follows `system/usage` for one sink. Each export pass reads up to where the stream ended when the pass started.
 //!
 //! Each sink has its own ledger, which pauses while its receiver is down, so the backlog exists only in the stream.
 
@@ -28,13 +27,15 @@ pub(crate) struct Follower<'a, S> {
     source: &'a S,
     deliverer: Deliverer<'a>,
     facts_reader: FactsReader,
-    /// Never ahead of the position. Frames before the position are applied without being sent.
+    /// The sink's own usage ledger, which is never ahead of its export position. Frames before that position are
+    /// applied without being sent.
     ledger: Ledger,
     rejected_file: RetryFile,
     has_retried_rejected: bool,
-    /// The number of organisation versions, and the day, at which unassigned usage was last tried.
+    /// The number of organisation versions and the day when usage without an organisation was last retried. It is
+    /// retried when either changes.
     last_unassigned_retry: Option<(usize, Day)>,
-    /// The lanes already reported as shorter than the position.
+    /// The lanes for which a warning was given that they end before the sink's export position.
     short_lanes: BTreeSet<Origin>,
 }
 
@@ -79,7 +80,8 @@ impl<'a, S: Source> Follower<'a, S> {
             self.has_retried_rejected = true;
         }
         Box::pin(self.retry_unassigned(&extent)).await?;
-        // Finish this before any lane advances, because its adjustments are computed from the position.
+        // Finish interrupted restore adjustments before any lane advances, because they are computed from the export
+        // position.
         if let Some(repair) = self.deliverer.position.mending {
             self.send_restore_adjustments(&extent, repair).await?;
         }
@@ -132,8 +134,8 @@ impl<'a, S: Source> Follower<'a, S> {
                     self.ledger.apply_watched(origin, offset, &value, &mut collect)
                 };
                 if applied.is_err() {
-                    // A short lane has grown back. Its frames were already sent, but the ledger must be rebuilt to
-                    // apply them in order.
+                    // An older incarnation's lane has regained frames that it had lost. They were already exported,
+                    // but the ledger must be rebuilt to apply them in order.
                     return Err(RoundError::PositionMoved);
                 }
                 let done =
@@ -258,7 +260,7 @@ impl<'a, S: Source> Follower<'a, S> {
         Ok(())
     }
 
-    /// Builds the record for an entry, waiting until the facts that name it have arrived.
+    /// Builds the record for an entry, waiting until the billing facts with its tenant and region names have arrived.
     async fn resolve_record(&mut self, extent: &StreamExtent, entry: &Entry) -> Result<Record, RoundError> {
         let mut error = None;
         loop {

@@ -23,7 +23,7 @@ pub(crate) enum DeliveryError {
     Retryable { reason: String, retry_after: Option<Duration> },
     /// The receiver permanently rejects at least one of the records.
     Rejected(String),
-    /// The receiver stores the position itself, and it differs from the sink's.
+    /// The receiver stores its own export position, which is given here and differs from the sink's.
     PositionMismatch(Position),
 }
 

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Position {
-    /// Sorted by origin.
+    /// The export position in each usage lane, sorted by origin.
     lanes: Vec<LanePosition>,
     /// The number of invoices and credit notes delivered, in sealing order. Counted separately because any lane may
     /// carry them.
@@ -16,17 +16,17 @@ pub(crate) struct Position {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LanePosition {
     pub origin: Origin,
-    /// The first frame that is not fully delivered.
+    /// The offset of the first usage frame that is not fully delivered.
     pub next: Offset,
-    /// The number of that frame's records already delivered.
+    /// The number of records already delivered from the frame at `next`.
     pub done: usize,
 }
 
-/// The progress of sending the adjustments for a past incarnation's lane that has grown.
+/// The progress of exporting adjustments for usage frames that arrived late from before a region's restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RestoreRepair {
     pub origin: Origin,
-    /// The lane's end offset when the growth was noticed.
+    /// The lane's end offset when the late frames were noticed.
     pub until: Offset,
     /// The number of adjustments already delivered.
     pub done: usize,

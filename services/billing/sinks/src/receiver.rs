@@ -38,7 +38,7 @@ impl Receiver {
         }
     }
 
-    /// Sends the records, possibly none, that move the sink from position `from` to `to`.
+    /// Delivers `records`, the usage and invoices between the stream positions `from` and `to`. The list may be empty.
     pub async fn send(
         &mut self,
         cluster: &str,

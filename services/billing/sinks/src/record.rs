@@ -11,7 +11,7 @@ use meridian_wire::v1;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-/// A sealed window's usage, or an adjustment.
+/// A tenant's usage of one meter in a sealed (finalised) time window, or a later adjustment to that usage.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct UsageEntry {
     pub id: String,
@@ -56,7 +56,8 @@ impl UsageEntry {
     }
 }
 
-/// The source data of a record. Refused records are stored in this form, and their names are resolved again at each retry.
+/// A usage entry or an invoice number, from which a `Record` is built. Rejected records are stored in this form, so
+/// that each retry looks up the tenant and region names again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Entry {
@@ -65,10 +66,10 @@ pub(crate) enum Entry {
     Invoice(String),
 }
 
-/// An entry with its names resolved, ready to send.
+/// A usage or invoice entry with its ids resolved to names, ready to send to a sink.
 #[derive(Clone, Debug)]
 pub(crate) struct Record {
-    /// Unique among all records, including those of other clusters.
+    /// The record's id, which is unique even across clusters.
     pub id: String,
     pub body: Body,
 }
@@ -84,21 +85,22 @@ pub(crate) struct Usage {
     pub used: UsageEntry,
     pub region: String,
     pub tenant: String,
-    /// The current version of the organisation that owned the tenant on that day. The customer label may be added after
-    /// the usage.
+    /// The organisation that owned the tenant on the day of the usage. This is its latest version, because the customer
+    /// label may be added after the usage.
     pub organisation: Option<Arc<v1::Organisation>>,
     /// The organisation's labels, overridden by the tenant's.
     pub labels: BTreeMap<String, String>,
 }
 
 impl Record {
-    /// Returns `None` if the facts do not yet name everything in `entry`.
+    /// Builds a record by looking up the ids of `entry` in the billing `facts`. `None` if a region, tenant or invoice
+    /// is not known yet.
     pub fn resolve(entry: &Entry, cluster: &str, facts: &Facts) -> Option<Self> {
         let (id, body) = match entry {
             Entry::Used(used) => (&used.id, Body::Usage(Usage::resolve(used, facts)?)),
             Entry::Invoice(number) => (number, Body::Invoice(facts.invoice(number)?.clone())),
         };
-        // Standard Webhooks joins the signed fields with full stops, so an id must not contain any.
+        // The Standard Webhooks signature format joins its fields with `.`, so the id must not contain one.
         let id = format!("{}-{id}", cluster.get(..8).unwrap_or(cluster)).replace('.', "_");
         Some(Self { id, body })
     }

@@ -15,8 +15,8 @@ use crate::position::{Position, RestoreRepair};
 use crate::record::UsageEntry;
 use crate::source::{Source, StreamExtent};
 
-/// Computes the adjustments. The result depends only on the position and the repair, so an interrupted run can resume
-/// with the rest.
+/// Computes the daily usage adjustments caused by frames that arrived late after a region restore. The result depends
+/// only on the arguments, so an interrupted run can recompute it and send the remaining adjustments.
 pub(crate) async fn adjustments(
     source: &impl Source,
     extent: &StreamExtent,

@@ -11,17 +11,16 @@ use crate::state::{SinkFailure, StateFile};
 /// The upper limit on a delay requested by a receiver.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(3600);
 
-/// Timing options for a run.
+/// The polling and retry timing of `meridian sink run`.
 #[derive(Clone, Copy, Debug)]
 pub struct RunOptions {
-    /// If set, the run ends when it has caught up, or when a sink has been failing for this long. If `None`, it runs
-    /// for ever.
+    /// If set, `run` returns once each sink has caught up or has been failing for this long. If `None`, it never stops.
     pub once: Option<Duration>,
-    /// The interval between checks for new frames.
+    /// The interval between polls of the usage stream for new frames.
     pub poll_interval: Duration,
     /// The maximum delay after the first failure. It doubles with each further failure.
     pub initial_backoff: Duration,
-    /// The upper limit on the doubled delay.
+    /// The upper limit on the exponential retry delay.
     pub max_backoff: Duration,
 }
 
@@ -33,18 +32,19 @@ impl Default for RunOptions {
 }
 
 impl RunOptions {
-    /// Returns a jittered delay between half the step and the full step, so that sinks which failed together do not
-    /// retry together.
+    /// Returns a random delay between 50% and 100% of the exponential backoff, so that sinks which failed together do
+    /// not retry together.
     fn backoff(&self, failures: u32, random: u8) -> Duration {
         let half = self.initial_backoff.saturating_mul(1 << failures.min(20)).min(self.max_backoff) / 2;
         half + half * u32::from(random) / 255
     }
 }
 
-/// An event that a run reports about a sink. Messages may quote a receiver, but never contain secrets.
+/// A notification to the operator about one sink. Messages may quote the receiving service's response, but never
+/// contain secrets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SinkEvent {
-    /// An attempt failed and will be retried.
+    /// A delivery attempt failed and will be retried.
     Failed {
         reason: String,
         /// The delay until the next attempt.
@@ -52,9 +52,9 @@ pub enum SinkEvent {
     },
     /// The sink is making progress again.
     Recovered,
-    /// Records were permanently rejected and stored in a file.
+    /// The receiving service rejected some records permanently, and they were saved to the sink's retry file.
     SetAside {
-        /// The number of records.
+        /// The number of rejected records.
         records: usize,
         first_id: String,
         /// The reason that the first record was rejected.
@@ -70,7 +70,7 @@ pub(crate) struct Retry<'a> {
     pub state: &'a StateFile,
     pub options: RunOptions,
     pub listener: &'a dyn Fn(&str, SinkEvent),
-    /// The start and the count of the current run of consecutive failures.
+    /// The time of the first failure since the last success, and the number of failures since then.
     pub failing: Option<(Instant, u32)>,
 }
 
@@ -93,7 +93,7 @@ impl Retry<'_> {
             state.trouble = Some(SinkFailure { since, why: reason.clone() });
         })?;
         let mut random = [u8::MAX];
-        // If randomness is unavailable, the full delay is used.
+        // If the random generator fails, `random` stays at its maximum, which selects the full backoff delay.
         let _ = aws_lc_rs::rand::fill(&mut random);
         let retry_in =
             self.options.backoff(failures, random[0]) + retry_after.unwrap_or_default().min(MAX_RETRY_AFTER);

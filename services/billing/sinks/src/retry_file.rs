@@ -30,9 +30,9 @@ impl RetryFile {
         Self { path: state.with_added_extension(format!("{sink}.unassigned")) }
     }
 
-    /// An empty file that collects the records that remain after a retry, and then replaces this one.
+    /// Returns an empty temporary retry file, which collects the records that fail again and then replaces `self`.
     pub fn replacement(&self) -> Result<Self, SinkError> {
-        // Earlier releases use the same extension, so a file that one of them left behind is removed too.
+        // Keep the `.anew` extension of earlier releases, so that their leftover temporary files are removed too.
         let replacement = Self { path: self.path.with_added_extension("anew") };
         replacement.remove().map_err(|error| replacement.file_error(&error))?;
         Ok(replacement)
@@ -82,8 +82,8 @@ impl RetryFile {
         file.sync_all()
     }
 
-    /// Streams the records, because there may be millions. A partial line is skipped, since the position had not passed
-    /// its record.
+    /// Reads the records lazily, because there may be millions. Skips a line that a crash cut short, because that
+    /// record will be read from the usage stream again.
     pub fn read(&self) -> Result<impl Iterator<Item = Result<DeferredRecord, SinkError>> + use<>, SinkError> {
         let file = match File::open(&self.path) {
             Err(error) if error.kind() == ErrorKind::NotFound => None,

@@ -16,12 +16,8 @@ use crate::retry_file::RetryFile;
 use crate::source::{Source, StreamExtent, read_chunk};
 use crate::state::{SinkFailure, State, StateFile};
 
-/// Runs the sinks concurrently. The future may be dropped at any time; the next run resends what was in flight. With
-/// [`RunOptions::once`], it finishes and returns the sinks that failed.
-///
-/// # Errors
-/// Fails if a file is invalid, another run holds the state file, or the cluster is a different one or rejects the
-/// request.
+/// Runs the sinks concurrently. The future may be dropped at any time, because the next run resends what was in flight.
+/// If [`RunOptions::run_once_timeout`] is set, returns the sinks that failed once all have stopped.
 pub async fn run(
     config: &Config,
     source: &impl Source,
@@ -40,7 +36,8 @@ pub async fn run(
             let result = Box::pin(Follower::new(source, deliverer).follow()).await;
             match (result, options.once) {
                 (Err(error), Some(_)) => Ok(Some((sink.name.clone(), error))),
-                // In a continuous run, only shared problems with the disk or the cluster end a sink.
+                // In continuous mode a sink only stops on a disk or cluster error. These affect all sinks, so fail the
+                // whole run.
                 (result, _) => result.map(|()| None),
             }
         });
@@ -54,7 +51,7 @@ pub async fn run(
 pub struct CheckResult {
     /// The sink's name.
     pub sink: String,
-    /// A description of the receiver, or of the problem.
+    /// On success, a description of the receiving service. On failure, the error message.
     pub result: Result<String, String>,
 }
 
@@ -90,7 +87,8 @@ pub struct SinkStatus {
     pub set_aside: u64,
     /// The file that stores the rejected records.
     pub refused_file: PathBuf,
-    /// All regions' windows that end by this time are delivered. `None` if no round has finished yet.
+    /// Usage up to this time has been delivered for all regions. `None` until the sink has finished its first pass over
+    /// the usage stream.
     pub through: Option<Timestamp>,
     /// The number of unread frames in `system/usage`. `None` if the cluster was not queried.
     pub frames_behind: Option<u64>,

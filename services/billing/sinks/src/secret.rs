@@ -4,10 +4,11 @@ use std::fs::File;
 use std::io::Read as _;
 use std::path::PathBuf;
 
-/// Limits the read, because a file that was named by mistake may be endless.
+/// The maximum number of bytes read from a secret file, in case the path names a huge or endless file by mistake.
 const MAX_SECRET_BYTES: u64 = 4096;
 
-/// The location of a secret. Errors omit the name, because it may be the secret itself, entered by mistake.
+/// The file or environment variable that a secret is read from. Errors omit the path or variable name, in case the user
+/// entered the secret itself there.
 #[derive(Clone)]
 pub(crate) enum SecretSource {
     File(PathBuf),

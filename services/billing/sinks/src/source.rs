@@ -11,12 +11,12 @@ use tokio::time::timeout;
 
 use crate::error::SinkError;
 
-/// The approximate amount of a lane that is read at once.
+/// The approximate limit on the bytes read from one lane in a single call.
 const MAX_CHUNK_BYTES: usize = 4 << 20;
-/// How long to wait for a frame that the region claims to store.
+/// How long to wait for a usage frame that is below the lane's reported end offset.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The part of `system/usage` that a region stores.
+/// The end offsets of the `system/usage` stream in the connected region.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StreamExtent {
     /// The cluster's UUID.
@@ -38,8 +38,8 @@ pub trait Source {
     /// Returns the current end of each lane.
     fn extent(&self) -> impl Future<Output = Result<StreamExtent, SinkError>>;
 
-    /// Reads a lane's values in `from..until`, which must be within the extent. Returns at least one value and at most
-    /// a few MiB.
+    /// Reads the event values of one lane at offsets `from..until`, which must not exceed the lane's end in `extent`.
+    /// Returns at least one value and at most a few MiB.
     fn read(
         &self,
         extent: &StreamExtent,
@@ -53,8 +53,8 @@ impl Source for Client {
     async fn extent(&self) -> Result<StreamExtent, SinkError> {
         let admin = self.admin();
         let mut lanes = Box::pin(admin.list_lanes(USAGE_STREAM)).await;
-        // The rejection names the grant for listing lanes, which does not allow reading them. Report the missing read
-        // grant instead.
+        // The server's error names only the permission to list lanes, but a sink needs the `consume` permission. If
+        // that is missing too, report it instead.
         if let Err(SdkError::Refused(rejection)) = &mut lanes
             && rejection.reason == Reason::PermissionDenied
             && let Ok(access) =
@@ -84,7 +84,7 @@ impl Source for Client {
         from: Offset,
         until: Offset,
     ) -> Result<Vec<Bytes>, SinkError> {
-        // A subscription covers all lanes, so start the others at their ends.
+        // A subscription covers all lanes, so start every lane except `origin`'s at its end.
         let mut cursor = Cursor::start(extent.stream);
         extent.ends.iter().for_each(|(origin, end)| cursor.set(*origin, Partition(0), *end));
         cursor.set(origin, Partition(0), from);

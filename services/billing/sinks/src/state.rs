@@ -21,7 +21,7 @@ const VERSION: u32 = 1;
 pub(crate) struct State {
     version: u32,
     cluster: Option<String>,
-    /// Includes sinks that are no longer configured, because they may be added back.
+    /// The state of each sink, by name. Includes sinks that are no longer configured, because they may be added back.
     pub sinks: BTreeMap<String, SinkState>,
 }
 
@@ -41,7 +41,7 @@ pub(crate) struct SinkState {
 pub struct SinkFailure {
     /// The time of the first consecutive failure.
     pub since: Timestamp,
-    /// The error of the last attempt. It may quote the receiver.
+    /// The error of the last delivery attempt. It may quote the receiving service's response.
     pub why: String,
 }
 
@@ -90,7 +90,7 @@ impl State {
     }
 }
 
-/// The locked state file, shared by all sinks of a run.
+/// The locked state file, shared by all sinks in this process.
 pub(crate) struct StateFile {
     path: PathBuf,
     state: RefCell<State>,

@@ -84,7 +84,7 @@ pub async fn invoices(args: Invoices) -> Outcome {
     Ok(Exit::Ok)
 }
 
-/// Replaces the commands that an error suggests for a cluster with those that read the backup.
+/// Rewrites the commands suggested in an error message to their `meridian backup` equivalents.
 fn with_backup_commands(message: &str) -> String {
     message
         .replace("`meridian invoice list`", "`meridian backup invoices`")

@@ -163,7 +163,7 @@ fn streams_json(streams: &[StreamEventCount]) -> Vec<Value> {
     streams.iter().map(|entry| json!({ "stream": entry.stream, "events": entry.events })).collect()
 }
 
-/// Prints what is missing from a backup.
+/// Prints the data that the backup lacks to stderr, up to `MAX_LISTED_ITEMS` lines.
 fn print_missing(missing: &[String]) {
     for item in missing.iter().take(MAX_LISTED) {
         eprintln!("meridian: not in the backup: {item}");

@@ -241,7 +241,8 @@ fn print_plan(plan: &RestorePlan, as_json: bool) -> Outcome {
         StreamState::Conflict(reason) if skip_conflicts => format!("stays as it is: {reason}"),
         StreamState::Conflict(reason) | StreamState::Damaged(reason) => format!("cannot come back: {reason}"),
     };
-    // The wording above is the only state in the JSON output, so it is an interface. The table uses this wording.
+    // The table's wording for each state. It differs from `json_state`, whose strings must not change because scripts
+    // parse them.
     let action = |state: &StreamState| match state {
         StreamState::New => "create and restore".to_owned(),
         StreamState::Empty => "restore into the empty stream".to_owned(),

@@ -18,9 +18,9 @@ const PROGRAM: &str = "meridian";
 /// Environment variable that the completion script sets to the name of the shell.
 const COMPLETE_ENV_VAR: &str = "MERIDIAN_COMPLETE";
 
-/// Replaces clap's bash script, which passes words as bash splits them, including at `:` and `=`. There `http://a:1`
-/// arrives in five pieces and a candidate replaces only the last. This script joins adjacent pieces into one word, and
-/// strips the preceding pieces from each candidate.
+/// The bash completion script, used instead of clap's. Bash splits words at `:` and `=`, so `http://a:1` arrives in
+/// five pieces and a candidate replaces only the last. This script rejoins the pieces, and strips the preceding ones
+/// from each candidate.
 const BASH_SCRIPT: &str = r#"_meridian() {
     local rest=${COMP_LINE:0:COMP_POINT} words=() last=-1 piece gap i
     for ((i = 0; i <= COMP_CWORD; i++)); do
@@ -49,8 +49,8 @@ const BASH_SCRIPT: &str = r#"_meridian() {
 complete -o bashdefault -o nosort -F _meridian meridian 2> /dev/null || complete -o bashdefault -F _meridian meridian
 "#;
 
-/// When the script is autoloaded as `_meridian`, zsh reads it on the first completion and expects candidates from that
-/// same call.
+/// Appended to the zsh script to run the completer immediately. Zsh autoloads `_meridian` on the first Tab press and
+/// expects candidates from that same call.
 const ZSH_AUTOLOAD: &str = "
 [[ $funcstack[1] != _meridian ]] || _clap_dynamic_completer_meridian \"$@\"
 ";
@@ -96,7 +96,7 @@ pub fn complete_if_requested(command: fn() -> Command) {
     CompleteEnv::with_factory(|| with_candidates(command())).var(COMPLETE_ENV_VAR).complete();
 }
 
-/// Attaches a candidate source to each argument, selected by its value name.
+/// Adds tab completion to each argument according to its value name, such as `STREAM` or `REGION`.
 fn with_candidates(command: Command) -> Command {
     // The last positional argument of `create` and `add` is a new name, so it has no candidates.
     let is_create = ["create", "add"].contains(&command.get_name());

@@ -31,7 +31,7 @@ pub struct Key {
 /// The behaviour of a key that is not set.
 #[derive(Debug, PartialEq, Eq)]
 pub enum KeyDefault {
-    /// The file is rejected without the key.
+    /// The key must be set, or `node.toml` is rejected.
     Required,
     /// The key is optional and has no default.
     Absent,
@@ -41,7 +41,7 @@ pub enum KeyDefault {
     Described(String),
 }
 
-/// Returns all tables in definition order.
+/// Returns all tables of `node.toml`, in the order in which `NodeConfig` declares them.
 pub fn sections() -> Vec<Section> {
     let schema = |settings: SchemaSettings| {
         let settings = settings.with(|settings| settings.inline_subschemas = true);
@@ -115,7 +115,7 @@ fn parse_key(name: &str, schema: &Value, is_required: bool) -> Key {
     let default = match (&schema["x-default"], &schema["default"]) {
         (Value::String(text), _) => KeyDefault::Described(text.clone()),
         (_, Value::Null) if is_required => KeyDefault::Required,
-        // A value equal to its type's default is omitted from the schema, as it is from a serialised file.
+        // The schema omits a default that equals the type's `Default`, so a boolean without one defaults to `false`.
         (_, Value::Null) if schema["type"] == "boolean" => KeyDefault::Value("false".to_owned()),
         (_, Value::Null) => KeyDefault::Absent,
         // Strings, numbers and booleans have the same syntax in TOML and JSON.
@@ -126,7 +126,7 @@ fn parse_key(name: &str, schema: &Value, is_required: bool) -> Key {
 }
 
 fn type_name(schema: &Value) -> String {
-    // An optional enum is `anyOf` the enum and null.
+    // The JSON schema of an optional enum is `anyOf: [enum, null]`, so describe the first choice.
     if let Some(choice) = schema["anyOf"].get(0) {
         return type_name(choice);
     }
@@ -134,7 +134,7 @@ fn type_name(schema: &Value) -> String {
         let names: Vec<String> = variants.iter().map(|variant| format!("`{}`", variant["const"])).collect();
         return names.join(" or ");
     }
-    // An optional value has two types: its own and null.
+    // The JSON schema of an optional value has `type: [T, null]`, so take the first.
     let kind = schema["type"].get(0).unwrap_or(&schema["type"]);
     match (schema["format"].as_str(), kind.as_str()) {
         (Some(unit @ ("size" | "duration")), _) => unit.to_owned(),

@@ -75,7 +75,7 @@ pub fn example() -> String {
     for section in sections() {
         let keys: Vec<(&Key, String)> =
             section.keys.iter().filter_map(|key| Some((key, key_line(key)?))).collect();
-        // Keys with neither a default nor an example are not for general use, so such sections are omitted.
+        // Omit a section if none of its keys has a default or an example, because such keys are not for general use.
         if keys.is_empty() {
             continue;
         }
@@ -128,7 +128,8 @@ mod tests {
         let defaults = parse(&filled).unwrap_or_else(|error| panic!("{error}"));
         assert_eq!(defaults.limits, Default::default());
 
-        // Each commented-out key shows its default or a valid example. Founders do not set the `advertise_` keys.
+        // Check that the example still parses with its keys uncommented. The `advertise_` keys stay commented out,
+        // because founding nodes do not set them.
         let parse_uncommented = |should_uncomment: &dyn Fn(&str) -> bool| {
             let line = |line| match uncommented(line) {
                 Some(key) if should_uncomment(key) => key,

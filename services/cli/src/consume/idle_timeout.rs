@@ -10,7 +10,8 @@ use meridian_terminal::{human, suggest};
 /// The quota limits that throttle readers.
 const READER_LIMITS: [&str; 3] = ["egress_bytes_per_second", "requests_per_second", "connections"];
 
-/// Builds the timeout error from the quotas of the reader's tenant and principal, if it has permission to see them.
+/// Builds the idle-timeout error. It names the quota that the reader's tenant or principal has reached, if there is one
+/// and the reader may list quotas.
 pub(super) async fn diagnose(client: &Client, waited: Duration) -> Failure {
     let quotas = async {
         let (admin, tenant) = (client.admin(), client.tenant().await?.to_string());
@@ -39,7 +40,8 @@ fn timeout_failure(quotas: &[v1::QuotaStanding], waited: Duration) -> Failure {
         Some(reached) => {
             (Exit::Rejected, format!("because {reached}. Check `meridian quota list`, or increase --timeout"))
         }
-        // A node in a region without a majority serves its stored events, but cannot confirm that there are no more.
+        // No quota was reached, so the region may have lost its majority. Its nodes then serve stored events, but
+        // cannot confirm the end of the stream.
         None => (
             Exit::Unreachable,
             "and the stream may have more events. Check `meridian node list` for nodes that are down, \

@@ -16,7 +16,8 @@ use tokio::time::{Instant, sleep_until};
 use super::{Args, EndOffsets, Printer, open_transactions};
 use crate::transaction::reporting_stalls;
 
-/// Events printed within this interval may be delivered again after a crash.
+/// The interval between commits of the group's position. Events printed since the last commit may be delivered again
+/// after a crash.
 const COMMIT_INTERVAL: Duration = Duration::from_secs(5);
 /// Commit interval with `--until-caught-up`. The group's progress is checked after each commit.
 const CATCH_UP_COMMIT_INTERVAL: Duration = Duration::from_secs(1);
@@ -30,7 +31,8 @@ pub async fn run(args: &Args, group: &str) -> Outcome {
     if let Some(scope) = args.scope {
         options = options.scope(GroupScope::from(scope));
     }
-    // Fetch the end before joining, because a member that joins and then fails blocks the others.
+    // Fetch the stream's end offsets before joining the group, because a member that joins and then fails blocks the
+    // other members.
     let end = match args.until_caught_up {
         true => {
             let latest = client.latest(&args.stream).await;
@@ -110,7 +112,7 @@ async fn read(
                 remaining -= 1;
             }
             Ok(Some(GroupItem::Gap(gap))) => printer.write_gap(&gap).await?,
-            // This is the last chance to commit: the new owner resumes from the committed position.
+            // Commit before the partitions are revoked, because their new owner resumes from the committed position.
             Ok(Some(GroupItem::Revoking(_))) => commit(consumer, printer).await?,
             Ok(Some(_)) => {}
             Ok(None) => break,
@@ -123,13 +125,14 @@ async fn read(
 impl EndOffsets {
     /// Removes the lanes that the group as a whole has finished.
     fn advance_to_group(&mut self, group: &v1::Group) {
-        // Events deleted before they were read do not advance the cursor, but do not count as lag either.
+        // Treat a partition without lag as finished. The cursor alone is not enough, because it does not advance over
+        // events deleted before they were read.
         let is_done = |row: &&v1::GroupPartition| row.lag.as_ref().is_some_and(|lag| lag.events == 0);
         let done: HashSet<u32> = group.partitions.iter().filter(is_done).map(|row| row.partition).collect();
         let cursor = Cursor::from_bytes(&group.cursor).ok();
         self.0.retain(|lane, next| {
             let is_passed = cursor.as_ref().is_some_and(|cursor| {
-                // A recreated stream has none of the old stream's events.
+                // A different stream id means that the stream was recreated, so the old lane has nothing left to read.
                 cursor.stream != lane.stream || cursor.next(lane.origin, lane.partition) >= *next
             });
             !is_passed && !done.contains(&lane.partition.0)

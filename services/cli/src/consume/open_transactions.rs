@@ -9,10 +9,11 @@ use meridian_types::{Cursor, Lane, Offset};
 
 use crate::region_names::region_names;
 
-/// Most transactions finish within this time and need no notice.
+/// How long to wait before reporting open transactions. Most finish sooner and need no notice.
 const REPORT_DELAY: Duration = Duration::from_secs(2);
 
-/// Awaits `reading`. If it has an `end`, reports the open transactions that block it in the meantime.
+/// Awaits `read_future`. Meanwhile, if `end_cursor` is set, prints the open transactions that keep the read from
+/// reaching it.
 pub(super) async fn with_reporting<T>(
     client: &Client,
     stream: &str,
@@ -43,7 +44,7 @@ async fn report(client: &Client, stream: &str, end: &Cursor) {
     }
 }
 
-/// Returns one message for each open transaction that started before `end`.
+/// Returns one message for each open transaction that started before `end_cursor`.
 fn format_notices(open: &[(Lane, Offset)], end: &Cursor, regions: &RegionNames) -> Vec<String> {
     let blocking = open.iter().filter(|(lane, first)| *first < end.next(lane.origin, lane.partition));
     let lines = blocking.map(|(Lane { partition, origin, .. }, first)| {

@@ -286,7 +286,7 @@ async fn start_cluster(dir: &Path, screen: &Arc<Screen>) -> Result<LocalCluster,
     let printer = Arc::clone(screen);
     tokio::spawn(async move {
         while let Some(event) = events.recv().await {
-            // Print only startup events. The demo reports its own kill and restart.
+            // Print only the cluster's startup notifications, because the demo reports the kill and restart itself.
             if matches!(
                 event,
                 DevEvent::Ready { .. } | DevEvent::NotReady { .. } | DevEvent::ClusterFileError { .. }
@@ -310,7 +310,7 @@ fn connect_clients(dev_cluster: &LocalCluster) -> Result<Vec<Client>, Failure> {
 async fn wait_for_round_trip(client: &Client, origin: &str) -> Result<Duration, Failure> {
     loop {
         let lag = client.admin().lag().await?;
-        // A link's first connection may be relayed through the third region.
+        // Use only the direct link, because the first connection may be relayed through the third region.
         let link = lag.inbound.iter().find(|link| link.origin == origin && link.relay.is_empty());
         if let Some(micros) = link.and_then(|link| link.round_trip_us) {
             return Ok(Duration::from_micros(micros));

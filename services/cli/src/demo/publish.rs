@@ -24,7 +24,7 @@ pub struct Publishers {
 }
 
 impl Publishers {
-    /// Starts a publisher in each region. Each spreads its events over `pace`.
+    /// Starts a publisher in each region. Each spreads its events evenly over `duration`.
     pub fn start(clients: &[Client], source: &EventSource, stream: &str, pace: Duration) -> Self {
         let acked: AckCounters = source.counts.iter().map(|_| AtomicU64::new(0)).collect();
         let mut tasks = Vec::new();

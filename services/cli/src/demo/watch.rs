@@ -14,7 +14,7 @@ use super::publish::AckCounters;
 use super::screen::Screen;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Keeps a region that is down from delaying the status of the others.
+/// Timeout for polling one region, so that a region that is down does not delay the status of the others.
 const POLL_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// Returns the number of the stream's events that the client's region stores.
@@ -63,7 +63,7 @@ fn format_lag(link: &Link) -> String {
     if link.state() == link::State::Connecting {
         return format!("{from} unreachable");
     }
-    // A relayed link only knows how much the relay region has.
+    // The backlog of a relayed link is measured against the relay region, so the lag behind the origin may be unknown.
     let known_backlog = link.backlog.filter(|_| link.known.unwrap_or(link.relay.is_empty()));
     let Some(backlog) = known_backlog else { return format!("{from} lag unknown") };
     match backlog.events {

@@ -16,7 +16,8 @@ pub(super) enum Value {
     Labelled(Vec<(Value, Vec<(String, String)>)>),
     /// A map from names to objects with numeric fields.
     Objects(Vec<(String, Vec<(&'static str, i64)>)>),
-    /// An attribute of another resource, followed by a literal suffix. Terraform derives the dependency order from it.
+    /// An expression that refers to another resource's attribute, followed by a literal suffix. Terraform uses such
+    /// references to order resources.
     Reference {
         attribute: String,
         suffix: String,

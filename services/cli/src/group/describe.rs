@@ -28,10 +28,10 @@ pub struct GroupView {
     active_region: String,
     deletion_protection: bool,
     created_at_ms: u64,
-    /// `None` if nothing has been committed yet.
+    /// Time of the group's last offset commit, in Unix milliseconds. `None` if it has never committed.
     committed_at_ms: Option<u64>,
     lag: Lag,
-    /// Set for a work queue, whose members are the workers that hold leases.
+    /// Queue counts and settings. `None` unless the group is a work queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     queue: Option<QueueView>,
     members: Vec<MemberView>,
@@ -57,10 +57,10 @@ struct MemberView {
 #[derive(Debug, Serialize)]
 struct PartitionView {
     partition: u32,
-    /// `None` if the partition is unassigned.
+    /// ID of the member that owns the partition. `None` if the partition is unassigned.
     member: Option<String>,
     lag: Lag,
-    /// Next offset in each origin's lane.
+    /// The group's next offset to read in this partition, by origin region.
     next: BTreeMap<String, u64>,
 }
 
@@ -206,7 +206,7 @@ impl GroupView {
         }
     }
 
-    /// Returns the tone of the "no members" line, which is a warning if events are waiting.
+    /// Returns the colour of the "no members" line: a warning if the group has unprocessed events.
     fn no_members_tone(&self) -> Tone {
         if self.lag.events > 0 { Tone::Warning } else { Tone::Normal }
     }

@@ -48,7 +48,7 @@ struct GroupRow {
     active_region: String,
     /// Member count. `None` for a queue whose workers were not queried.
     members: Option<u32>,
-    /// `None` if nothing has been committed yet.
+    /// Time of the group's last offset commit, in Unix milliseconds. `None` if it has never committed.
     committed_at_ms: Option<u64>,
     /// Consumer lag, if it was requested and could be fetched.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -56,7 +56,7 @@ struct GroupRow {
     /// Number of a queue's dead letters, fetched together with `lag`.
     #[serde(skip_serializing_if = "Option::is_none")]
     dead: Option<u64>,
-    /// The region with the most current view of the group.
+    /// The region whose report this row came from, and which is asked for the group's lag.
     #[serde(skip)]
     told_by: String,
 }
@@ -108,7 +108,7 @@ fn empty_list_hint(kind: GroupKind) -> &'static str {
     }
 }
 
-/// Adds a group to `rows`. Every region reports a global group, and the active region's report takes precedence.
+/// Adds a group to `rows`. Every region reports each global group, so the report from the group's active region wins.
 fn merge_group(rows: &mut GroupRows, reported_by: &str, group: GroupSummary) {
     let stream_ref = group.stream.unwrap_or_default();
     let active_region =

@@ -159,7 +159,7 @@ pub async fn describe(args: Describe, kind: GroupKind) -> Outcome {
 pub async fn delete(args: Delete, kind: GroupKind) -> Outcome {
     let admin = args.selector.admin()?;
     let GroupSelector { stream, group, .. } = &args.selector;
-    // Deleting a stream also deletes its groups.
+    // A missing stream counts as a missing group, because deleting a stream also deletes its groups.
     let is_ignored = |error: &SdkError| {
         args.ignore_not_found
             && matches!(error.reason(), Some(Reason::GroupNotFound | Reason::StreamNotFound))

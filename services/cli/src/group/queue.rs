@@ -17,7 +17,7 @@ pub struct QueueView {
     behind_keys: u64,
     /// Dead letters that have not been redriven.
     dead: u64,
-    /// `dropped`, plus dead letters whose stream was deleted.
+    /// Number of events lost: those in `dropped`, plus dead letters whose stream was deleted.
     lost: u64,
     /// Events deleted by retention or a trim before a worker processed them.
     dropped: u64,

@@ -53,7 +53,7 @@ pub async fn reset(args: Reset, kind: GroupKind) -> Outcome {
     let plan = suggest::for_group(&admin, stream, group, plan).await?;
     if !args.dry_run {
         confirm(&plan, &format!("{kind} {group}"), stream, args.yes)?;
-        // Reset to the planned cursor, so that the result matches the report even if events or time have advanced.
+        // Reset to the cursor from the dry run, so that the reported counts stay true even if new events have arrived.
         let position = Cursor::from_bytes(&plan.after).map_err(|error| {
             Failure::input(format!("cannot reset the position: the node returned an invalid cursor ({error}); nothing was changed"))
         })?;

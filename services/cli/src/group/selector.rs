@@ -81,8 +81,8 @@ impl GroupSelector {
         Ok(())
     }
 
-    /// Turns deletion protection on for `create`. If that fails, deletes what the command created, so that nobody relies on an
-    /// unprotected group or queue.
+    /// Turns deletion protection on for a group or queue. If that fails and `was_created` is set, deletes it again, so
+    /// that nobody assumes that it is protected.
     pub async fn protect_or_undo(
         &self,
         admin: &Admin,
@@ -91,13 +91,14 @@ impl GroupSelector {
     ) -> Result<(), Failure> {
         let result = self.set_protection(admin, kind, Some(true)).await;
         if result.is_err() && created {
-            // The first failure is the error to report.
+            // Ignore a failed deletion, because the error from enabling protection is the one to report.
             let _ = admin.delete_group(&self.stream, &self.group).await;
         }
         result
     }
 
-    /// Fails if `existing` is not of the expected kind. The error suggests `subcommand` for the actual kind.
+    /// Fails if `existing_group` is a queue where a group is expected, or the reverse. The error suggests the matching
+    /// command.
     pub fn check_kind(&self, kind: GroupKind, existing: &v1::Group, subcommand: &str) -> Result<(), Failure> {
         let (actual, description) = match existing.queue {
             Some(_) => (GroupKind::Queue, "work queue"),

@@ -16,7 +16,8 @@ const STATS_INTERVAL: Duration = Duration::from_secs(5);
 /// Prints changes in the import's status.
 pub struct Reporter {
     as_json: bool,
-    /// If set, switch-over messages are suppressed, because events that reach Kafka later are not copied.
+    /// Whether the import exits once it has caught up. If so, clients are never told to switch over, because later
+    /// Kafka events are not copied.
     until_caught_up: bool,
     last_progress: Option<Progress>,
     last_error: Option<String>,
@@ -143,7 +144,7 @@ fn status_changes(previous: Option<&Progress>, current: &Progress) -> Vec<String
     lines
 }
 
-/// Formats the topics that the overall status does not cover.
+/// Formats the suffix that lists the skipped topics, such as ` (except a, b: …)`. Empty if there are none.
 fn exceptions(progress: &Progress) -> String {
     match &progress.skipped_topics[..] {
         [] => String::new(),

@@ -98,7 +98,7 @@ fn page(report: &LagReport) -> Page {
     for link in &report.links {
         let round_trip = link.round_trip_ms.map_or_else(|| "-".to_owned(), |ms| format!("{ms:.1} ms"));
         let unknown = || "?".to_owned();
-        // Events are flowing, but not directly from the origin.
+        // Show a live link as `relayed` if its events arrive through a third region.
         let state = if link.state == "live" && !link.relay.is_empty() { "relayed" } else { link.state };
         page.line(format_args!(
             "{:<20} {} {:>12} {:>12} {:>10} {:>12}",
@@ -177,8 +177,8 @@ fn missing_events(link: &LinkRow) -> String {
     }
 }
 
-/// Explains why the figures may seem inconsistent: a mirror can show no lag while its origin has not yet received the
-/// confirmation that everything is stored.
+/// Returns a footnote on why link lag and data at risk can differ: a mirror may be complete before its origin has
+/// received the confirmation.
 fn footnote(report: &LagReport) -> Option<&'static str> {
     report.at_risk.iter().any(|risk| risk.events > 0).then_some(
         "(link lag: events known to be missing from the mirror. Data at risk: events that no other \

@@ -39,7 +39,7 @@ pub(super) struct LinkRow {
     pub reported_by: String,
 }
 
-/// Whether a figure is complete.
+/// Whether a backlog or data-at-risk value is fully known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Known {
@@ -70,7 +70,7 @@ pub(super) struct RiskRow {
     /// Number of events known to be stored in no other region.
     pub events: u64,
     pub bytes: u64,
-    /// Age of the oldest such event. `None` if unknown.
+    /// Age of the oldest event at risk, in seconds. `None` if unknown.
     pub seconds: Option<f64>,
     /// Number of shards whose data at risk is unknown and not included.
     pub unknown_shards: u32,
@@ -109,7 +109,8 @@ pub(super) fn build_report(overview: &GetWorldResponse) -> LagReport {
 
 fn reported_link_row(reported: &WorldLink) -> Option<LinkRow> {
     let row = link_row(reported.link.as_ref()?, &reported.reported_by);
-    // Mirrors that relay from each other receive none of the origin's events.
+    // A relayed link counts as unreachable if the relay region cannot reach the origin either, because no events
+    // arrive then.
     let is_cut_off = reported.state() == world_link::State::Unreachable && !row.relay.is_empty();
     Some(if is_cut_off { LinkRow { state: "unreachable", ..row } } else { row })
 }
@@ -128,7 +129,8 @@ fn risk_row(region: &str, risk: &AtRisk) -> RiskRow {
 fn link_row(link: &Link, reported_by: &str) -> LinkRow {
     let Backlog { events, bytes, oldest_ms, age_unknown } = link.backlog.unwrap_or_default();
     let is_known = is_backlog_known(link);
-    // An origin's figure for an unreachable region is an upper bound, not a lower bound.
+    // A backlog that the origin reports for an unreachable mirror is an upper bound, because the mirror may have
+    // fetched events from other regions.
     let is_lower_bound = is_known || link.region == reported_by;
     LinkRow {
         origin: link.origin.clone(),

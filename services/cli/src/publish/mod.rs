@@ -174,9 +174,9 @@ enum SendEnd {
     Complete,
     /// The input contains an invalid value.
     InvalidInput(InputError),
-    /// An event failed permanently. The statistics record which one.
+    /// Publishing an event failed permanently. `PublishStats` records which event.
     Failed,
-    /// The publisher rejected the event on this line.
+    /// The publisher rejected an event. Contains its input line number and the error.
     Rejected(u64, PublishError),
     /// A signal arrived; holds the resulting exit code.
     Interrupted(Exit),
@@ -308,7 +308,7 @@ async fn send_all(
                 keyless.fetch_add(u64::from(event.key.is_none()), Ordering::Relaxed);
                 match publisher.send(event).await {
                     Ok(delivery) => {
-                        // The counter task outlives this sender, so sending cannot fail.
+                        // The task that records deliveries outlives this sender, so sending cannot fail.
                         let _ = delivery_tx.send(PendingEvent { line: number, index, bytes, delivery });
                     }
                     Err(error) => return SendEnd::Rejected(number, error),
@@ -334,7 +334,7 @@ async fn send_all(
                 let _ = tokio::time::timeout(SHUTDOWN_GRACE, publisher.flush()).await;
                 SendEnd::Interrupted(exit)
             }
-            // Failures are recorded in the statistics.
+            // Ignore the flush result, because failed deliveries are recorded in `PublishStats`.
             _ = flush => end,
         },
     }
@@ -353,8 +353,7 @@ impl RateLimiter {
 
     async fn wait(&mut self) {
         let now = Instant::now();
-        // Timers have millisecond resolution, so skip shorter sleeps. Catch up on small delays, but not on a long
-        // stall.
+        // Skip sleeps below the timer resolution of 1 ms. After a stall, catch up by at most 100 ms to avoid a burst.
         if self.next > now + Duration::from_millis(1) {
             tokio::time::sleep_until(self.next.into()).await;
         }
@@ -378,7 +377,7 @@ fn report(args: &Args, file: &str, stats: &PublishStats, elapsed: Duration, end:
         );
     }
     let mut progress = stats.progress_text();
-    // Nothing after an invalid line is stored, and that case has its own advice.
+    // Add the general resume advice, unless an invalid input line was the only problem, which has its own advice.
     if stats.first_failure().is_some() || !matches!(end, SendEnd::InvalidInput(_)) {
         progress += &stats.resume_advice();
     }
@@ -418,8 +417,8 @@ fn outcome(file: &str, failed: Option<&(u64, PublishError)>, end: SendEnd, progr
     }
 }
 
-/// Suggests a `--skip` value. A count suffices, because all earlier events are stored exactly once and no later event
-/// is.
+/// Suggests the `--skip` value for resuming after an invalid input line. A count is enough, because all events before
+/// the line are stored and none after it.
 fn resume_advice(InputError { events_before, is_skippable, .. }: &InputError) -> String {
     let resume = format!("fix the input and resume with --skip {events_before}");
     let skip = format!("skip this event with --skip {}", events_before + 1);

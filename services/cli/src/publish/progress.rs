@@ -13,7 +13,8 @@ use super::NO_MAJORITY_ADVICE;
 use super::stats::PublishStats;
 
 const PLAIN_OUTPUT_INTERVAL: Duration = Duration::from_secs(5);
-/// Delay before explaining that events are buffered until one has the requested field.
+/// How long to wait before telling the user that publishing has not started, because no event has the `--key-field` or
+/// `--time-field` yet.
 const BUFFERING_NOTICE_DELAY: Duration = Duration::from_secs(2);
 /// Time without an acknowledgement after which advice is printed.
 const STALL_NOTICE_DELAY: Duration = Duration::from_secs(8);
@@ -22,7 +23,7 @@ pub struct Progress {
     bar: Option<ProgressBar>,
     size: Option<u64>,
     position: Arc<AtomicU64>,
-    /// Whether events are being buffered. `None` once that has been reported.
+    /// Whether input is being buffered until an event has the key or time field. `None` once the user has been told.
     is_buffering: Option<Arc<AtomicBool>>,
     started_at: Instant,
     last_printed: Instant,

@@ -57,8 +57,8 @@ pub struct PublishStats {
     failure_notify: Arc<Notify>,
     latency: Histogram<u64>,
     lanes: BTreeMap<Lane, LaneStats>,
-    /// Required number of regions, from `--regions` or from the stream's minimum if an event missed it. 0 if neither
-    /// applies.
+    /// Number of regions that must store each event, from `--regions` or the stream's `min_regions`. The latter is only
+    /// known once an event falls short of it. 0 if unknown.
     regions: u32,
     /// Events acknowledged before they reached the required number of regions.
     not_in_regions: u64,
@@ -129,7 +129,8 @@ impl PublishStats {
         lane.events += 1;
     }
 
-    /// Records that an event was in `stored_in` regions when acknowledged, with `missing` more required.
+    /// Counts an event that was acknowledged while stored in `stored_regions` regions, `missing_regions` fewer than
+    /// required.
     fn record_regions(&mut self, stored_in: usize, missing: u32) {
         if missing > 0 {
             self.not_in_regions += 1;
@@ -237,7 +238,7 @@ const MAX_LATENCY_MICROS: u64 = 3_600_000_000;
 /// Creates a latency histogram in microseconds with three significant digits.
 fn histogram() -> Histogram<u64> {
     Histogram::new_with_max(MAX_LATENCY_MICROS, 3)
-        .unwrap_or_else(|_| unreachable!("three significant digits are allowed"))
+        .unwrap_or_else(|_| unreachable!("three significant digits is a valid histogram precision"))
 }
 
 /// The final report of a publish command.
@@ -253,8 +254,8 @@ pub struct Summary {
     unanswered: u64,
     /// Acknowledged events that were lost because their stream was deleted.
     deleted: u64,
-    /// Required number of regions, from `--regions` or from the stream's minimum if an event missed it. 0 if neither
-    /// applies.
+    /// Number of regions that must store each event, from `--regions` or the stream's `min_regions`. The latter is only
+    /// known once an event falls short of it. 0 if unknown.
     regions: u32,
     /// Stored events that had not reached the required number of regions by the timeout.
     not_in_regions: u64,

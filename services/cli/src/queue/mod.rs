@@ -155,8 +155,8 @@ async fn create(args: Create) -> Outcome {
     if let Some(scope) = args.scope {
         let result = admin.set_group_scope(stream, queue, scope.into()).await;
         if result.is_err() && created {
-            // Delete the new queue, or workers would use a regional queue that nobody requested. The scope error is
-            // the one to report.
+            // If setting the scope failed, delete the new queue so that it does not remain regional. Ignore a deletion
+            // error, because the scope error is the one to report.
             let _ = admin.delete_group(stream, queue).await;
         }
         suggest::for_group(&admin, stream, queue, result).await?;
@@ -181,7 +181,8 @@ async fn update(args: Update) -> Outcome {
     }
     args.selector.set_protection(&admin, GroupKind::Queue, args.deletion_protection).await?;
     let mut settings = existing.queue.unwrap_or_default();
-    // Naming a dead-letter stream requires permission to publish to it, so omit the default name.
+    // Clear the default dead-letter stream name, because sending a name explicitly requires permission to publish to
+    // that stream.
     if settings.dead_letters == format!("{stream}.{queue}.dead") {
         settings.dead_letters.clear();
     }

@@ -15,7 +15,7 @@ use super::position::EventPosition;
 use crate::group::GroupSelector;
 use crate::region_names::region_names;
 
-/// Error message for a state added in a later version.
+/// Error message for an event state that a newer node reports and this CLI does not know.
 const UNKNOWN_STATE_MESSAGE: &str = "the node returned an event state that this version does not recognise; use the same version of \
  `meridian` as the node";
 
@@ -89,7 +89,8 @@ impl EventStatus {
             State::Leased => EventState::Leased,
             State::Delayed => EventState::Delayed,
             State::BehindKey => EventState::BehindKey,
-            // A completed event has no reason, so a reason means that it precedes the queue.
+            // The node reports events before the queue's start position as `Done` with a reason. Completed events have
+            // no reason.
             State::Done if !response.reason.is_empty() => EventState::BeforeQueue,
             State::Done => EventState::Done,
             State::Dead => EventState::Dead,

@@ -64,7 +64,8 @@ struct Runner {
     regions: RegionNames,
     /// Stops all workers when cancelled.
     stop: CancellationToken,
-    /// Number of events that may still be leased, in addition to one per worker. `None` without `--limit`.
+    /// Events left under `--limit`, not counting the one that each worker has already reserved. `None` without
+    /// `--limit`.
     remaining: Option<Mutex<u64>>,
     /// Set if the command cannot be started at all.
     fatal_error: OnceLock<String>,
@@ -99,7 +100,8 @@ pub async fn work(args: Work) -> Outcome {
     let GroupSelector { stream, group: queue, .. } = &args.selector;
     let stop = CancellationToken::new();
     let signals = Signals::cancel_on_signal(stop.clone())?;
-    // With a limit, each worker leases one event at a time. A larger batch could exceed the limit and use up attempts.
+    // With `--limit`, start several workers that each lease one event at a time. Leasing a batch could exceed the
+    // limit and use up delivery attempts of events that are never run.
     let (workers, concurrency) = match args.limit {
         Some(limit) => (limit.min(u64::from(args.concurrency)), 1),
         None => (1, usize::from(args.concurrency)),
@@ -227,7 +229,7 @@ async fn run_command(command: &[OsString], input: Bytes, attempt: u32) -> io::Re
     let (stdin, stderr) = (child.stdin.take(), child.stderr.take());
     let feed = async move {
         if let Some(mut stdin) = stdin {
-            // The command need not read all input. Its exit code decides the result.
+            // Ignore write errors, because the command may exit without reading all of its input.
             let _ = stdin.write_all(&input).await;
         }
     };
@@ -240,7 +242,7 @@ async fn run_command(command: &[OsString], input: Bytes, attempt: u32) -> io::Re
     };
     let wait = async {
         let status = child.wait().await;
-        // The process ID can be reused from now on, so it must not be killed.
+        // Disarm the guard, because the exited command's process ID may be reused.
         guard.0 = None;
         status
     };
@@ -320,7 +322,7 @@ mod tests {
         }
         let child_pid = std::fs::read_to_string(&file).unwrap();
         let stat = format!("/proc/{}/stat", child_pid.trim());
-        // The killed process may still be a zombie.
+        // Wait until the child process is gone or a zombie.
         wait_until(|| !std::fs::read_to_string(&stat).is_ok_and(|stat| !stat.contains(") Z "))).await;
     }
 }

@@ -53,7 +53,6 @@ fn section(leaf: &Leaf<'_>) -> String {
     let usage = usage.trim_start_matches("Usage: ");
     let mut text =
         format!("\n## {}\n\n{}\n\n```\n{usage}\n```\n", leaf.path, description(leaf.command, true));
-    // The common exit code table appears once at the top of the page, so it is filtered out below.
     for alias in leaf.command.get_visible_aliases() {
         text += &format!("\nAlias: `{alias}`\n");
     }

@@ -44,19 +44,19 @@ pub struct Restore {
 #[derive(Debug, PartialEq, Serialize)]
 struct RestorePlan {
     region: String,
-    /// The incarnation that the restore ends.
+    /// The region's current incarnation (generation), which the restore ends.
     incarnation: u32,
-    /// The voter set that the catalog checks for a lost majority.
+    /// The nodes whose majority must be lost for the catalog to accept the restore.
     voters: Vec<u32>,
     lost: Vec<u32>,
     /// The surviving nodes that bootstrap the new incarnation.
     founders: Vec<u32>,
     /// The recoverable data of each shard, in shard order.
     shards: Vec<ShardRecovery>,
-    /// The remaining data of every incarnation that has ended after the restore, and the nodes that hold it.
+    /// For each incarnation that will have ended after the restore, how much of its shards survives and on which nodes.
     #[serde(skip)]
     past: Vec<v1::PastShards>,
-    /// Known events that no reachable node stores. `None` if no reachable node can tell.
+    /// Number of events that the region is known to have accepted but that no reachable node stores. `None` if unknown.
     missing_events: Option<u64>,
     missing_bytes: Option<u64>,
     /// Nodes in any region that did not respond and may store more data.
@@ -67,9 +67,9 @@ struct RestorePlan {
 #[derive(Debug, PartialEq, Serialize)]
 struct ShardRecovery {
     number: u32,
-    /// The last frame that a reachable node stores.
+    /// Sequence number of the shard's last frame on any reachable node.
     through: u64,
-    /// The node that stores that frame. `None` if no node has any of the shard.
+    /// The node with the longest copy of the shard. `None` if no reachable node has any of it.
     node: Option<u32>,
     region: Option<String>,
 }
@@ -78,7 +78,7 @@ struct ShardRecovery {
 struct NodeReport {
     shards: ListShardsResponse,
     topology: GetTopologyResponse,
-    /// `None` if the node is not ready, which is likely for a survivor.
+    /// The node's link lag. `None` if the node is not ready, as is likely in a region that has lost its majority.
     lag: Option<GetLagResponse>,
 }
 
@@ -217,8 +217,8 @@ fn select_voters(row: &v1::Region, nodes: &[u32], lost: &[u32], node_info: &[Nod
         .map(|node_info| node_info.topology.deciders.iter().map(|set| &set.nodes[..]).collect::<Vec<_>>())
         .filter(|sets: &Vec<_>| !sets.is_empty())
         .collect();
-    // During a membership change, both sets need a majority. A node that was down during a change knows only outdated
-    // sets.
+    // During a membership change, a node reports both the old and the new voter set, and each needs a majority. A node
+    // that was down during the change reports outdated sets.
     let has_majority = |sets: &&Vec<&[u32]>| !sets.iter().any(|set| is_lost(set));
     if let Some(sets) = voter_sets.iter().find(has_majority) {
         return lost_replica_set(row.id, &survivors, is_lost).unwrap_or_else(|| sets[0].to_vec());
@@ -249,7 +249,8 @@ fn lost_replica_set<'a, S: Iterator<Item = &'a NodeReport>>(
     newest.into_values().map(|(_, members)| members).find(|members| is_lost(members)).map(<[u32]>::to_vec)
 }
 
-/// Finds the longest replica of a shard. Applied frames are committed, on replicas and mirrors alike.
+/// Finds the copy of a shard with the most applied frames. Mirrors count too, because applied frames are always
+/// committed.
 fn shard_recovery(
     topology: &GetTopologyResponse,
     row: &v1::Region,
@@ -338,7 +339,7 @@ fn missing_data(region: &str, node_info: &[NodeReport]) -> Option<(u64, u64)> {
             *bytes += backlog.bytes;
         }
     }
-    // Assume that a surviving node of the region has the data.
+    // If a node of the lost region survives, assume that it has all of the region's data.
     let has_survivor = node_info.iter().any(|node_info| node_info.shards.region == region);
     if has_survivor { Some((0, 0)) } else { backlogs.into_values().min() }
 }

@@ -44,7 +44,7 @@ pub async fn run(args: Args) -> Outcome {
     let now = SystemClock.now();
     let name = format!("meridian-support-{}", timestamp::format_utc(now.0).replace([':', '-'], ""));
     let file = args.file.unwrap_or_else(|| format!("{name}.tar.gz").into());
-    // Fail before querying the nodes instead of afterwards.
+    // Check for an existing file first, so that the user does not wait for the nodes only to get this error.
     if file.exists() {
         return Err(already_exists(&file));
     }

@@ -13,7 +13,7 @@ use meridian_types::TenantName;
 
 /// The text that precedes a stream's name in a metric's labels.
 const STREAM_LABEL_PREFIX: &str = "stream=\"";
-/// The label value shared by all streams that have no metrics of their own.
+/// The `stream` label value of the metric series that aggregates all streams without a series of their own.
 const OVERFLOW_LABEL: &str = "(others)";
 
 /// Maps stream names, with and without the tenant prefix, to stream IDs.
@@ -32,7 +32,8 @@ impl NameRedactor {
             let admin = target.in_tenant(tenant).any_region(timeout)?.admin();
             let mut streams = admin.list_streams().await?;
             let deletions = match admin.list_deletions().await {
-                // Read-only callers cannot list deletions, and nobody can for the system tenant.
+                // Skip deleted streams if listing them is denied, as it is for read-only callers and in the system
+                // tenant.
                 Err(SdkError::Refused(error)) if error.reason == Reason::PermissionDenied => Vec::new(),
                 deletions => deletions?,
             };
@@ -50,7 +51,7 @@ impl NameRedactor {
         Self(names.flatten().collect())
     }
 
-    /// Replaces the names in link faults, metrics and logs.
+    /// Replaces stream names with IDs in link faults, metrics and logs.
     pub fn redact(&self, facts: &mut ClusterFacts) {
         let links = facts.overview.links.iter_mut().filter_map(|link| link.link.as_mut());
         links.for_each(|link| self.redact_link(link));

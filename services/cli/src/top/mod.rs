@@ -93,7 +93,7 @@ pub async fn run(args: Args) -> Outcome {
     }
 }
 
-/// Fetches the overview every second and publishes it. Never returns.
+/// Fetches the cluster overview every second and sends it to the `snapshot` channel. Never returns.
 async fn poll_overview(mut client: OverviewClient, snapshot: watch::Sender<Snapshot>) {
     let mut ticker = tokio::time::interval(REFRESH_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);

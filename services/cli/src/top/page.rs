@@ -18,7 +18,8 @@ const STALE_AFTER_MS: u64 = 3_000;
 const MATRIX_START_COLUMN: usize = 12;
 const MIN_CELL_WIDTH: usize = 22;
 
-/// Returns the lines of the page. They fit into `width`, which must be at least 80, unless names or messages are long.
+/// Lays out the `meridian top` page for a terminal of `width` columns, at least 80. Only long names or messages exceed
+/// the width.
 pub fn page(overview: &GetWorldResponse, names: &NodeNames, width: usize) -> Vec<Line> {
     let mut lines = vec![title_line(overview, names)];
     lines.extend([Line::default(), regions_header()]);
@@ -95,8 +96,8 @@ fn region_lines(region: &WorldRegion) -> Vec<Line> {
     [Some(row), unknown, notice].into_iter().flatten().collect()
 }
 
-/// Formats a region's data at risk. It is unknown for an unreachable region, which may have accepted more events or be
-/// lost already.
+/// Formats a region's data at risk. Shows `unknown` for an unreachable region, because its last report may be out of
+/// date.
 fn region_risk(region: &WorldRegion) -> Line {
     match region.at_risk {
         _ if !region.unreachable.is_empty() => Line::styled(Tone::Warning, "unknown"),

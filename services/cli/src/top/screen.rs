@@ -45,15 +45,15 @@ impl Screen {
         let termios = if io::stdin().is_terminal() { tcgetattr(io::stdin()).ok() } else { None };
         let screen = Self { saved_termios: termios, quit };
         if let Some(mut termios) = screen.saved_termios.clone() {
-            // Ctrl-C still sends a signal. Ctrl-Z is disabled, because suspending would leave the terminal in this
-            // mode.
+            // Read key presses immediately and without echo. Disable Ctrl-Z, because suspending would leave the
+            // terminal in this mode. Ctrl-C still works.
             termios.local_modes -= LocalModes::ICANON | LocalModes::ECHO;
             termios.special_codes[SpecialCodeIndex::VSUSP] = 0;
             let terminal_error =
                 |error: io::Error| Failure::input(format!("cannot configure the terminal: {error}"));
             tcsetattr(io::stdin(), OptionalActions::Now, &termios)
                 .map_err(|error| terminal_error(error.into()))?;
-            // The read cannot be interrupted, so this thread ends with the process.
+            // The thread is never joined, because a read from stdin cannot be interrupted.
             std::thread::spawn(move || {
                 let mut keys = io::stdin().lock().bytes().map_while(Result::ok);
                 if keys.any(|key| b"qQ".contains(&key)) {
@@ -94,7 +94,7 @@ impl Screen {
     /// Waits until the user presses `q`.
     pub async fn wait_for_quit(&mut self) {
         if self.quit.wait_for(|quit| *quit).await.is_err() {
-            // Without a keyboard, wait forever.
+            // The sender is gone because stdin is closed or not a terminal, so `q` can never arrive.
             std::future::pending().await
         }
     }

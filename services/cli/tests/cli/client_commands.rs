@@ -723,7 +723,7 @@ fn verify_reports_mismatch_with_exit_code() {
     assert_eq!(exit_code(&output), 1);
     assert!(stdout(&output).contains("region eu differs from us at offset 0"), "{}", stdout(&output));
 
-    // Use a short timeout, because a dead region is waited for until it expires.
+    // Use a short timeout, because `verify` waits the full timeout for a region that is down.
     let verify_quickly = |options: &[&str]| verify_with_timeout("5s", options);
     eu.kill();
     let output = verify_quickly(&["--json"]);
@@ -758,7 +758,7 @@ fn multi_region_cluster_requires_region() {
 fn lists_nodes_and_moves_shards() {
     let nodes = FakeServer::region(40, 1, 2);
     nodes[0].control.lock().placement.set_leaders(|shard| (shard > 0).then_some(1 + u32::from(shard) % 2));
-    // The first endpoint in the list may be down.
+    // Put an unreachable endpoint first, to check that the client tries the next one.
     let endpoints = format!("127.0.0.1:9,{}", nodes[1].endpoint());
     let run = |args: &[&str]| run(&[args, &["--endpoint", endpoints.as_str()]].concat());
 

@@ -135,7 +135,7 @@ fn inspects_disk_without_modifying_it() {
     let stderr = run_expecting(2, &["disk", "inspect", "--data", &node, "--file", "99"]).1;
     assert!(stderr.contains("has no file 99; its files are: 1"), "{stderr}");
 
-    // A missing part is named, and the output must not claim that the node can start.
+    // Remove each required file in turn. The check must name it and must not claim that the node can start.
     for (part, expected) in [
         ("volume", "the `volume` directory is missing"),
         ("volume/volume.meta", "volume.meta is missing"),
@@ -170,7 +170,8 @@ fn inspects_disk_without_modifying_it() {
     );
     assert!(page.contains(&format!("shard {shard} has missing or damaged frames: {seq}\n")), "{page}");
 
-    // Damage the catalog's anchor, without which the node cannot start, and then the volume's identity.
+    // Corrupt the `catalog/anchor` file, without which the node cannot start, and then both copies of the header in
+    // `volume.meta`.
     change("catalog/anchor", 30, &|byte| !byte);
     let report = json(&["disk", "check", "--data", &node, "--json"], 1);
     assert_eq!(report["starts"], false, "{report}");

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
-/// The time within which an error that needs user action must be reported.
+/// How quickly a command must fail when retrying cannot help, as with missing credentials.
 const FAIL_FAST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A user with a private home directory.
@@ -165,7 +165,7 @@ fn cluster_file_is_enough_to_use_secure_cluster() {
         "{unauthenticated}"
     );
 
-    // A principal with grants in only one tenant need not name it.
+    // A principal with grants in only one tenant need not pass `--tenant`.
     user.run_ok(&with_cluster("tenant create shop"));
     user.run_ok(&with_cluster("service-account create keeper"));
     user.run_ok(&with_cluster("grant create service:keeper developer shop/*"));

@@ -77,7 +77,7 @@ impl DevCluster {
 
 impl Drop for DevCluster {
     fn drop(&mut self) {
-        // The node exits when its stdin closes.
+        // Killing `meridian dev` also stops its node, which exits when its stdin closes.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }

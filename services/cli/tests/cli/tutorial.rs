@@ -151,11 +151,11 @@ impl Drop for Process {
     }
 }
 
-/// The reader's terminals: one working directory, the exported variables and the servers that are still running.
+/// Simulates the shell of someone following the tutorial: a working directory, exported variables and running servers.
 struct Shell {
     servers: Vec<Process>,
     exports: Vec<String>,
-    /// Maps each PID on the page to the PID of the real node.
+    /// Maps each example PID in the tutorial to the PID of the real node.
     pids: HashMap<String, String>,
     started: usize,
     directory: TempDir,

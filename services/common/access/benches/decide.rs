@@ -27,7 +27,7 @@ fn measure(label: &str, grants: &Grants, principals: &[PrincipalName], resources
             (&principals[index % principals.len()], &resources[index % resources.len()]);
         allowed += usize::from(black_box(grants.decide(principal, Permission::Publish, resource)).is_ok());
     }
-    let per_decision = start.elapsed() / u32::try_from(ROUNDS).expect("ROUNDS fits in u32");
+    let per_decision = start.elapsed() / u32::try_from(ROUNDS).expect("DECISION_COUNT fits in u32");
     println!("{label}: {per_decision:?} a decision, {allowed} of {ROUNDS} allowed");
 }
 

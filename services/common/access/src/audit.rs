@@ -9,7 +9,8 @@ pub const AUDIT_STREAM: &str = "audit";
 /// Name of the stream in the tenant `system` from which invoices are computed.
 pub const USAGE_STREAM: &str = "usage";
 
-/// The stage that a call had reached. Each event includes everything known at that stage, so it can be read alone.
+/// How far an API call had progressed when its audit event was written. Each event repeats the data of earlier stages,
+/// so that it can be read alone.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum AuditStage {
@@ -26,7 +27,7 @@ pub enum AuditStage {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AuditEvent {
-    /// Identifies the call. Both events of a change share it, as do duplicates of an event.
+    /// The ID of the API call. Its `Requested` and `Completed` events share the ID, as do duplicates of an event.
     pub id: String,
     /// The stage that the call had reached.
     pub stage: AuditStage,

@@ -19,7 +19,7 @@ pub enum Scope {
     Rows,
     /// The cluster, except that an organisation's owners need no permission for that organisation's data.
     Owned,
-    /// Like `Owned`, and a principal that may view a tenant also needs no permission for that tenant's data.
+    /// Like `Owned`, except that permission to view a tenant is also enough to read that tenant's data.
     Used,
 }
 
@@ -104,7 +104,8 @@ mod tests {
         assert!(unserved.is_empty(), "nobody serves these: {unserved:?}");
     }
 
-    /// Forces each new RPC to be classified. A group member's recurring calls count as reads, like a subscription.
+    /// Fails until each new RPC is either audited or given a read-only verb. Group heartbeats and commits count as
+    /// reads.
     #[test]
     fn audits_all_calls_except_queries_and_data_path() {
         const UNAUDITED_VERBS: [&str; 14] = [

@@ -146,7 +146,7 @@ struct PrincipalGrants(NameTree<PathRoles>);
 struct PathRoles {
     /// Roles on the stream or group with exactly this path.
     exact: RoleSet,
-    /// Roles on all resources whose path starts with this one.
+    /// Roles on every resource whose path has this path as a prefix.
     prefix: RoleSet,
 }
 
@@ -282,7 +282,7 @@ impl Grants {
         let permission = required.unwrap_or(permission);
         let resource = match resource {
             _ if permission == Permission::ManageBilling => Resource::Cluster,
-            // A grant on the group alone would not be sufficient.
+            // Name the stream in the error, because this permission cannot be granted on a single group.
             Resource::Group(tenant, stream, _) if !applies_to_groups(permission) => {
                 Resource::Stream(tenant.clone(), stream.clone())
             }
@@ -329,7 +329,7 @@ impl Grants {
         self.0.get(principal.as_str().as_bytes()).map(|granted| granted.grants(principal)).unwrap_or_default()
     }
 
-    /// Iterates over the grants in sorted order, starting after `after` if given.
+    /// Iterates over the grants in sorted order, beginning after `start_after` if it is given.
     pub fn iter_after<'a>(&'a self, after: Option<&'a Grant>) -> impl Iterator<Item = Grant> + 'a {
         let principals =
             self.0.entries().into_iter().filter_map(|(name, granted)| Some((name.parse().ok()?, granted)));

@@ -2,11 +2,11 @@
 
 use meridian_types::TenantName;
 
-/// A principal's home tenant. It grants no permission.
+/// The tenant used for a principal's requests that name none. Having a home tenant grants no permission in it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HomeTenant {
     pub tenant: TenantName,
-    /// Whether the cluster recorded it, rather than an owner setting it. It is then removed with the principal's last
-    /// grant in the tenant.
+    /// Whether the cluster chose this home tenant, rather than an owner. If so, it is cleared when the principal loses
+    /// its last grant in the tenant.
     pub automatic: bool,
 }

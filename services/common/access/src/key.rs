@@ -111,7 +111,7 @@ pub fn redact_secrets(text: &str) -> String {
         let Some((id, secret)) = tail.split_once('_').filter(|(id, _)| is_hex(id, 16)) else { continue };
         redacted.push_str(id);
         redacted.push_str("_…");
-        // The secret may be truncated or have an extra digit.
+        // Skip all following hex digits rather than exactly 64, because the secret may be truncated or mistyped.
         rest = secret.trim_start_matches(|digit: char| digit.is_ascii_hexdigit());
     }
     redacted + rest

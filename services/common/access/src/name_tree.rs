@@ -8,13 +8,13 @@ use std::sync::Arc;
 pub(crate) struct NameTree<V> {
     /// The value of the name that leads to this node.
     value: V,
-    /// Children, sorted by the first byte of their label, which is unique.
+    /// The child branches, sorted by the first byte of their label. No two labels share a first byte.
     branches: Vec<Branch<V>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Branch<V> {
-    /// The label's first byte. Most labels have only one, so the label itself need not be read.
+    /// A copy of the label's first byte. Most labels are one byte long, so lookups can skip reading `label`.
     first_byte: u8,
     label: Box<[u8]>,
     child: Arc<NameTree<V>>,
@@ -38,8 +38,8 @@ impl<V> NameTree<V> {
         self.descend(name).and_then(|(node, rest)| rest.is_empty().then_some(&node.value))
     }
 
-    /// Returns the node that contains all names with this prefix, and the unmatched rest of the prefix, with which
-    /// their next label starts.
+    /// Walks down the tree along `prefix`. Returns the last node reached and the part of `prefix` that ends inside the
+    /// next label. `None` if no name has this prefix.
     fn descend<'a>(&self, prefix: &'a [u8]) -> Option<(&Self, &'a [u8])> {
         let (mut node, mut rest) = (self, prefix);
         while let Some(first) = rest.first() {
@@ -54,7 +54,7 @@ impl<V> NameTree<V> {
 
     /// Whether any name with this prefix has a value.
     pub fn has_prefix(&self, prefix: &[u8]) -> bool {
-        // Names without a value leave no nodes behind.
+        // Finding a node is enough, because `update` removes subtrees that have no values.
         self.descend(prefix).is_some()
     }
 

@@ -122,8 +122,8 @@ impl Role {
 }
 
 impl Permission {
-    /// Returns the permission that this action requires in the tenant `system`, or `None` if it is forbidden there.
-    /// Only the cluster writes to and changes system streams.
+    /// Returns the permission that this action requires in the tenant `system`. Returns `None` for publishing, managing
+    /// streams and operating, because only the cluster itself may change system streams.
     pub(crate) const fn for_system_tenant(self) -> Option<Self> {
         match self {
             Self::Consume => Some(Self::Audit),

@@ -17,14 +17,15 @@ pub enum Resource {
     Stream(TenantName, StreamName),
     /// All streams whose names start with this prefix.
     Prefix(TenantName, StreamName),
-    /// A consumer group of a stream, whether or not they exist. Group names follow the rules for stream names.
+    /// A consumer group, as (tenant, stream, group). Neither the stream nor the group has to exist. Group names follow
+    /// the rules for stream names.
     Group(TenantName, StreamName, StreamName),
 }
 
 /// Error for text that is not a valid resource.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ResourceError {
-    /// The text has none of the accepted forms.
+    /// The text does not match any resource syntax.
     #[error(
         "invalid resource {0:?}: expected cluster, TENANT/*, TENANT/STREAM, TENANT/PREFIX* or TENANT/STREAM@GROUP"
     )]
@@ -46,7 +47,7 @@ impl Resource {
         }
     }
 
-    /// Whether the resource is a consumer group, which earlier builds cannot parse.
+    /// Whether the resource is a consumer group. Older Meridian versions cannot parse such resources.
     pub const fn is_group(&self) -> bool {
         matches!(self, Self::Group(..))
     }
@@ -73,7 +74,7 @@ impl FromStr for Resource {
         }
         let (tenant, streams) = text.split_once('/').ok_or_else(|| ResourceError::Form(text.to_owned()))?;
         let tenant = TenantName::new(tenant)?;
-        // Names cannot contain `@`.
+        // `@` always separates the stream from the group, because names cannot contain it.
         if let Some((stream, group)) = streams.split_once('@') {
             return Ok(Self::Group(tenant, StreamName::new(stream)?, StreamName::new(group)?));
         }

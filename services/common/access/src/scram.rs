@@ -11,8 +11,8 @@ use aws_lc_rs::{constant_time, digest, hmac, pbkdf2};
 
 use crate::PrincipalName;
 
-/// The PBKDF2 iteration count, the minimum that clients accept. A key is 256 random bits, so more would gain nothing.
-/// Stored verifiers depend on it.
+/// The PBKDF2 iteration count. It is the minimum that clients accept, because more iterations would not strengthen a
+/// random 256-bit API key. Changing it invalidates stored verifiers.
 pub const SCRAM_ITERATIONS: NonZeroU32 = NonZeroU32::new(4096).unwrap();
 
 /// The hash function of a SCRAM mechanism.
@@ -65,8 +65,9 @@ fn xor(left: &[u8], right: &[u8]) -> Vec<u8> {
 pub struct Salt(pub [u8; 16]);
 
 impl Salt {
-    /// Derives the salt from a name, whether or not the principal exists. A client gets the salt before its key is
-    /// known, so all keys of a principal share it. Stored verifiers depend on this derivation.
+    /// Derives the salt from the principal's name, whether or not the principal exists. All API keys of a principal
+    /// share the salt, because it is sent before the server knows which key the client has. Changing this derivation
+    /// invalidates stored verifiers.
     pub fn for_principal(principal: &PrincipalName) -> Self {
         let derived = blake3::derive_key("meridian SCRAM salt 1", principal.as_str().as_bytes());
         Self(std::array::from_fn(|index| derived[index]))
@@ -80,9 +81,9 @@ pub struct Proof {
     pub principal: PrincipalName,
     /// The hash function of the chosen mechanism.
     pub hash: ScramHash,
-    /// The messages exchanged so far: the RFC's AuthMessage.
+    /// The SCRAM messages exchanged so far (AuthMessage in RFC 5802).
     pub auth_message: String,
-    /// The RFC's ClientProof.
+    /// The proof bytes that the client sends (ClientProof in RFC 5802).
     pub bytes: Vec<u8>,
 }
 
@@ -108,9 +109,9 @@ pub struct Signature(pub Vec<u8>);
 /// The stored form of a password for one mechanism.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Verifier {
-    /// The RFC's StoredKey.
+    /// The hash of the client key, used to verify a client's proof (StoredKey in RFC 5802).
     pub stored_key: Vec<u8>,
-    /// The RFC's ServerKey.
+    /// The key with which the server signs its response (ServerKey in RFC 5802).
     pub server_key: Vec<u8>,
 }
 
@@ -124,13 +125,13 @@ impl Verifier {
 /// A password's verifiers for all mechanisms.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Verifiers {
-    /// For [`ScramHash::Sha256`].
+    /// The verifier for SCRAM-SHA-256.
     pub sha256: Verifier,
-    /// For [`ScramHash::Sha512`].
+    /// The verifier for SCRAM-SHA-512.
     pub sha512: Verifier,
 }
 
-/// Omits the key material.
+/// Omits the key material from debug output.
 impl fmt::Debug for Verifiers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Verifiers").finish_non_exhaustive()
@@ -198,7 +199,7 @@ mod tests {
         }
     }
 
-    /// A change here would stop all existing keys from authenticating.
+    /// Pins the salt and verifier bytes, because changing them would stop all existing API keys from authenticating.
     #[test]
     fn salt_and_verifiers_are_stable() {
         assert_eq!(hex(&Salt::for_principal(&billing()).0), "2624f5d4e41c3ac64a2e2677dca59abc");

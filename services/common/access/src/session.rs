@@ -38,7 +38,7 @@ impl SessionToken {
     }
 }
 
-/// Omits the token.
+/// Omits the secret token from debug output.
 impl fmt::Debug for SessionToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("SessionToken(…)")
@@ -72,8 +72,8 @@ pub struct Session {
 pub struct Sessions(BTreeMap<[u8; 32], Session>);
 
 impl Sessions {
-    /// Creates a session for a valid key. At the limit another session is evicted, preferably one of the same key, so
-    /// that logging in repeatedly cannot log others out.
+    /// Creates a session for a valid API key. At `MAX_SESSIONS`, evicts another session, preferably one of the same API
+    /// key, so that repeated logins cannot log other users out.
     pub fn create(&mut self, token: &SessionToken, key: &StoredKey, now: Timestamp) -> Session {
         self.0.retain(|_, session| now < session.expires_at);
         if self.0.len() >= MAX_SESSIONS {
@@ -169,7 +169,7 @@ mod tests {
             sessions.get(&token(3 * MAX_SESSIONS as u64 - 1), now).is_some()
                 && sessions.get(&token(1), now).is_none()
         );
-        // A key without sessions evicts the oldest one.
+        // A login with an API key that has no sessions yet evicts the node's oldest session.
         sessions.create(&token(9_999), &key(3, None), now);
         assert_eq!((sessions.0.len(), sessions.get(&token(0), now)), (MAX_SESSIONS, None));
     }

@@ -15,10 +15,10 @@ use meridian_batch::{
 use meridian_types::{Lane, Offset};
 
 const ROUNDS: usize = 400;
-/// The total number of events in the batches of one round.
+/// The total number of events processed in one benchmark round.
 const EVENTS_PER_ROUND: u32 = 6_400;
 
-/// Accepts each step like the node's trace queue, and discards it.
+/// A stand-in for the node's trace queue that counts the bytes of each reported batch and discards it.
 #[derive(Default)]
 struct Counter(AtomicU64);
 
@@ -43,7 +43,7 @@ fn validate_only(batch: &Bytes) -> u32 {
     accept(batch.clone(), &Limits::DEFAULT).expect("the batch is valid").1.events
 }
 
-/// Mimics a gateway, which retains the batch if tracing is on and hands it over once it is acknowledged.
+/// Mimics a gateway's publish path: validates the batch and, if tracing is on, reports it to the tracer.
 #[inline(never)]
 fn publish(batch: &Bytes, traces: &MaybeTraces) -> u32 {
     let (batch, info) = accept(batch.clone(), &Limits::DEFAULT).expect("the batch is valid");
@@ -73,7 +73,7 @@ fn time_per_batch(batches: u32, work: impl Fn() -> u32) -> Duration {
     start.elapsed() / batches
 }
 
-/// Takes the minimum, because slower rounds were disturbed by other processes.
+/// Returns the shortest time, because longer ones were disturbed by other processes.
 fn fastest(times: Vec<Duration>) -> Duration {
     times.into_iter().min().unwrap_or_default()
 }

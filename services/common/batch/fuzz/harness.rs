@@ -1,5 +1,5 @@
 //! Invariants that must hold for any input, shared by the fuzz targets and `tests/batch/seeded.rs`.
-#![allow(dead_code, missing_docs)] // Each target uses its own part.
+#![allow(dead_code, missing_docs)] // Each fuzz target uses only some of these functions.
 
 use bytes::Bytes;
 use meridian_batch::layout::{ATTRIBUTES, BATCH_LENGTH, CRC, MAGIC};
@@ -18,7 +18,7 @@ const LIMITS: Limits = Limits {
     events: 500,
 };
 
-/// Checks arbitrary bytes as they are, and again with the length, magic and CRC corrected.
+/// Runs `check_batch` on arbitrary bytes, and again after correcting their length, magic and CRC fields.
 pub fn any_bytes(data: &[u8]) {
     check_batch(data);
     if data.len() >= HEADER_BYTES {

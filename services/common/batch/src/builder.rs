@@ -67,7 +67,7 @@ impl BatchBuilder {
         self
     }
 
-    /// Moves the contents into `buffer`, to reuse its capacity.
+    /// Moves the builder's encoded bytes into `buffer`, so that its allocation is reused.
     pub fn move_into(&mut self, mut buffer: Vec<u8>) {
         buffer.clear();
         buffer.extend_from_slice(&self.buffer);
@@ -110,7 +110,7 @@ impl BatchBuilder {
         if index as usize >= self.limits.events {
             return Err(BatchError::TooManyEvents { events: index as usize + 1, limit: self.limits.events });
         }
-        // As in Kafka's client, deltas count from the first event.
+        // As in Kafka's client, timestamp deltas are relative to the batch's first event.
         let base_timestamp = if index == 0 { timestamp } else { self.base_timestamp };
         let timestamp_delta = timestamp - base_timestamp;
         let body = body_size(event, timestamp_delta, index);
@@ -169,7 +169,7 @@ impl BatchBuilder {
         let mut header = [0; HEADER_BYTES];
         let mut out = &mut header[..];
         out.put_u64(Offset::ZERO.0);
-        // The limits keep the length and the event count below 2³¹.
+        // The `i32` casts are safe, because the limits keep the length and the event count below 2³¹.
         out.put_i32((self.buffer.len() - layout::LEADER_EPOCH) as i32);
         out.put_u32(0);
         out.put_u8(MAGIC_V2);

@@ -11,7 +11,7 @@ use crate::{BatchError, Codec};
 pub(crate) const XERIAL_HEADER: [u8; 16] = *b"\x82SNAPPY\0\0\0\0\x01\0\0\0\x01";
 /// The uncompressed block size of the Java snappy library.
 const XERIAL_BLOCK_BYTES: usize = 32 * 1024;
-/// The default level of `zstd` and Kafka.
+/// The default compression level of both the `zstd` tool and Kafka.
 const ZSTD_LEVEL: i32 = 3;
 
 /// The header of an LZ4 frame with independent blocks of at most 64 KiB and no content checksums: magic, FLG, BD, and
@@ -23,8 +23,8 @@ pub(crate) const LZ4_BLOCK_BYTES: usize = 64 * 1024;
 pub(crate) const LZ4_STORED: u32 = 1 << 31;
 /// Records larger than this are compressed only if a sample of them compresses well.
 const SAMPLING_THRESHOLD: usize = 16 * 1024;
-/// The number and size of the evenly spread pieces in a sample. Each piece spans several small records, so it shows
-/// their repetition, and no single large record decides for the rest.
+/// The number of evenly spread pieces in a compressibility sample, and the bytes per piece. A piece spans several small
+/// records, so it shows their repetition. Using several pieces stops one large record from deciding for the batch.
 const SAMPLE_SHAPE: (usize, usize) = (4, 1024);
 
 /// Returns `header_bytes` zero bytes followed by the compressed `records`, or `None` if compression saves too little.
@@ -54,7 +54,8 @@ fn is_compressible(codec: Codec, sample: &[u8]) -> Result<bool, BatchError> {
     Ok(saves_enough(compressed.len(), sample.len()))
 }
 
-/// Whether compression saves at least a sixteenth. A smaller saving does not repay the time spent at both ends.
+/// Whether compression saves at least a sixteenth of the size. A smaller saving is not worth the time to compress and
+/// decompress.
 const fn saves_enough(compressed: usize, records: usize) -> bool {
     compressed <= records - records.div_ceil(16)
 }

@@ -72,7 +72,7 @@ impl Iterator for Records {
         });
         let record = match record {
             Ok(record) => record,
-            // `decode` already validated these immutable bytes under the same limits.
+            // Cannot fail, because `decode` already validated these immutable bytes under the same limits.
             Err(error) => unreachable!("the batch was already validated: {error}"),
         };
         let event = Event {

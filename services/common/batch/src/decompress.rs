@@ -12,13 +12,13 @@ use zstd::stream::read::Decoder as ZstdDecoder;
 use crate::compress::{LZ4_BLOCK_BYTES, LZ4_HEADER, LZ4_STORED, XERIAL_HEADER};
 use crate::{BatchError, Codec};
 
-/// The largest window that a stream may make the decoder allocate: 8 MiB, which `zstd -19` needs.
+/// Log2 of the largest Zstandard window that the decoder will allocate: 8 MiB, which `zstd -19` needs.
 const ZSTD_WINDOW_LOG: u32 = 23;
 /// The start of every LZ4 frame.
 const LZ4_MAGIC: [u8; 4] = 0x184D_2204_u32.to_le_bytes();
 /// The bits of an LZ4 frame's FLG byte for the version and for independent blocks.
 const LZ4_VERSION_AND_INDEPENDENT: u8 = 0b1110_0000;
-/// Version 01, independent blocks.
+/// The required LZ4 FLG bits: version 01 and independent blocks.
 const LZ4_EXPECTED_FLAGS: u8 = 0b0110_0000;
 /// An upper bound on snappy's expansion ratio: a 64-byte copy is encoded in 3 bytes.
 const MAX_SNAPPY_EXPANSION: usize = 22;
@@ -55,7 +55,7 @@ fn reject_trailing_bytes(codec: Codec, rest: &[u8], records: Vec<u8>) -> Result<
     if rest.is_empty() { Ok(records) } else { Err(BatchError::CompressedTail { codec, bytes: rest.len() }) }
 }
 
-/// Reads to the end, or fails at the first byte past the cap.
+/// Reads `decoder` to the end, and fails as soon as the output exceeds `max_bytes`.
 fn read_capped(
     codec: Codec,
     decoder: &mut impl Read,
@@ -64,7 +64,7 @@ fn read_capped(
 ) -> Result<Vec<u8>, BatchError> {
     let mut records = Vec::new();
     let mut filled = 0;
-    // Most batches shrink to no less than a quarter, so most need one allocation.
+    // Start at four times the compressed size, which is enough for most batches to need only one allocation.
     let mut next_size = compressed.saturating_mul(4).clamp(512, 1024 * 1024).min(cap);
     loop {
         if filled == records.len() {
@@ -84,7 +84,8 @@ fn read_capped(
             Err(error) => return Err(invalid(codec, error)),
         }
     }
-    // At the cap the stream must end. This last read also verifies its trailer.
+    // The output has reached `max_bytes`, so the compressed data must end here. This last read also verifies its
+    // trailer.
     match decoder.read(&mut [0]) {
         Ok(0) => Ok(records),
         Ok(_) => Err(BatchError::Uncompressed { limit: cap }),
@@ -149,7 +150,7 @@ fn lz4(bytes: &[u8], cap: usize) -> Result<Vec<u8>, BatchError> {
     let mut decoder = FrameDecoder::new(EofTracker { rest: bytes, hit_eof: false });
     let records = read_capped(Codec::Lz4, &mut decoder, bytes.len(), cap)?;
     let EofTracker { rest, hit_eof } = decoder.into_inner();
-    // The decoder treats EOF between two blocks as the end of the frame.
+    // Reject a frame without an end mark, which the decoder would accept if it ends between two blocks.
     if hit_eof {
         return Err(invalid(Codec::Lz4, "truncated before the end mark"));
     }
@@ -161,7 +162,7 @@ fn lz4(bytes: &[u8], cap: usize) -> Result<Vec<u8>, BatchError> {
 fn lz4_blocks(mut bytes: &[u8], cap: usize) -> Result<Vec<u8>, BatchError> {
     let truncated = || invalid(Codec::Lz4, "truncated before the end mark");
     let mut records = Vec::new();
-    // The bytes of `records` beyond `filled` are already zeroed spare space.
+    // The number of decompressed bytes in `records`. The bytes after them are zeroed spare space.
     let mut filled = 0;
     loop {
         let (length, rest) = bytes.split_first_chunk().ok_or_else(truncated)?;
@@ -171,7 +172,8 @@ fn lz4_blocks(mut bytes: &[u8], cap: usize) -> Result<Vec<u8>, BatchError> {
             return reject_trailing_bytes(Codec::Lz4, rest, records);
         }
         let (stored, length) = (length & LZ4_STORED != 0, (length & !LZ4_STORED) as usize);
-        // Kafka treats an empty stored block as the end mark, so it would read less of the batch than we do.
+        // Reject oversized blocks, and also empty uncompressed blocks, because Kafka would treat those as the end mark
+        // and miss the rest of the batch.
         if length > LZ4_BLOCK_BYTES || length == 0 {
             return Err(invalid(Codec::Lz4, format_args!("invalid block of {length} bytes")));
         }

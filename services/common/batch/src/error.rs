@@ -14,9 +14,9 @@ pub enum BatchError {
     /// The data is truncated or contains more than one batch.
     #[error("batchLength is {declared}, but {actual} bytes follow it; send exactly one complete batch")]
     Length {
-        /// The value of `batchLength`.
+        /// The batch's `batchLength` header field, in bytes.
         declared: i32,
-        /// The number of bytes after that field.
+        /// The number of bytes that actually follow the `batchLength` field.
         actual: usize,
     },
     /// The encoded batch exceeds the size limit.
@@ -108,7 +108,7 @@ pub enum BatchError {
     /// The records cannot be decompressed.
     #[error("records are not valid {codec}: {reason}")]
     Decompress {
-        /// The codec.
+        /// The codec that the batch declares.
         codec: Codec,
         /// The decoder's error message.
         reason: String,
@@ -119,7 +119,7 @@ pub enum BatchError {
          exactly one compressed stream"
     )]
     CompressedTail {
-        /// The codec.
+        /// The codec that the batch declares.
         codec: Codec,
         /// The number of extra bytes.
         bytes: usize,
@@ -135,7 +135,7 @@ pub enum BatchError {
     Record {
         /// The event's index in the batch.
         index: u32,
-        /// The fault in the record.
+        /// How the record is malformed.
         fault: RecordFault,
     },
     /// Extra bytes follow the last record.
@@ -169,7 +169,7 @@ pub enum BatchError {
     /// Compression failed because the encoder ran out of memory.
     #[error("{codec} could not compress the batch: {reason}")]
     Compress {
-        /// The codec.
+        /// The codec that failed.
         codec: Codec,
         /// The encoder's error message.
         reason: String,
@@ -196,19 +196,19 @@ pub enum RecordFault {
     /// A length or count is below the field's minimum.
     #[error("invalid {field}: {length}")]
     Negative {
-        /// The name of the field.
+        /// The name of the record field that is invalid.
         field: &'static str,
-        /// The value of the field.
+        /// The invalid length or count.
         length: i32,
     },
     /// A length extends past the end of the record or batch.
     #[error("the {field} declares {length} bytes, but only {left} remain")]
     Beyond {
-        /// The name of the field.
+        /// The name of the record's length field.
         field: &'static str,
-        /// The value of the field.
+        /// The declared length, in bytes.
         length: usize,
-        /// The number of remaining bytes.
+        /// The number of bytes that remain in the record or batch.
         left: usize,
     },
     /// Extra bytes follow the record's last field.

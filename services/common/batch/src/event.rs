@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use meridian_types::{Offset, Timestamp};
 
-/// The latest timestamp that an event may carry. It fits the 48 bits of an HLC, and falls in the year 10889.
-/// Microseconds passed as milliseconds exceed it, so that mistake is detected.
+/// The latest timestamp that an event may carry, in Unix milliseconds (the year 10889). It fits the 48 bits of a hybrid
+/// logical clock, and rejects microseconds that were passed by mistake.
 pub const MAX_TIMESTAMP: i64 = (1 << 48) - 1;
 
 /// An event header. An event can have several headers with the same key.
@@ -16,7 +16,7 @@ pub struct Header {
     pub value: Option<Bytes>,
 }
 
-/// An event.
+/// A message that is published to a stream: a key, a value, headers and a timestamp.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Event {
     /// The event's key. Events with the same key go to the same partition. `None` (null) differs from an empty key.
@@ -44,6 +44,6 @@ impl Event {
 pub struct Record {
     /// The event's offset in its lane.
     pub offset: Offset,
-    /// The event itself.
+    /// The event's key, value, headers and timestamp.
     pub event: Event,
 }

@@ -23,7 +23,7 @@ pub(crate) struct RecordReader<'a> {
 }
 
 impl<'a> RecordReader<'a> {
-    /// Starts at record `index`, which is at the start of `records`. `base_timestamp` must be valid.
+    /// Creates a reader whose first record has number `index` in its batch. `base_timestamp` must be valid.
     pub(crate) fn new(records: &'a [u8], index: u32, base_timestamp: i64) -> Self {
         Self { rest: records, index, base_timestamp, is_foreign: false }
     }
@@ -93,7 +93,7 @@ impl<'a> RecordReader<'a> {
     }
 }
 
-/// The unread bytes of a record.
+/// A cursor that decodes fields from the unread bytes of a record.
 struct FieldReader<'a>(&'a [u8]);
 
 impl<'a> FieldReader<'a> {

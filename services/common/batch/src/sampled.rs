@@ -72,7 +72,7 @@ mod tests {
         header(TRACEPARENT, &context.to_string())
     }
 
-    /// Six events, of which 1, 4 and 5 are sampled.
+    /// Builds a batch of six events, of which those at indexes 1, 4 and 5 are sampled.
     fn batch(codec: Codec) -> Bytes {
         let mut batch = BatchBuilder::new(codec);
         let headers = [

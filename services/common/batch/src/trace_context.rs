@@ -10,7 +10,7 @@ pub const TRACESTATE: &str = "tracestate";
 
 /// The flag bit that marks a trace as sampled.
 const SAMPLED_FLAG: u8 = 1;
-/// The length of a version 00 value: the version, the two ids and the flags.
+/// The length of a version 00 `traceparent` value, in bytes.
 const VERSION_0_LENGTH: usize = 55;
 
 /// A parsed W3C `traceparent` header, which identifies the span that produced an event.
@@ -50,7 +50,7 @@ impl FromStr for TraceContext {
         let (Some(version), Some(trace), Some(span), Some(flags)) = (version, trace, span, flags) else {
             return Err(NoTraceContext);
         };
-        // Later versions may append fields after the flags. Version `ff` is invalid.
+        // Version `ff` is invalid. Only version 00 has a fixed length, because later versions may append fields.
         if version == "ff" || version == "00" && text.len() != VERSION_0_LENGTH {
             return Err(NoTraceContext);
         }

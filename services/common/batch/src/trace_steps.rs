@@ -30,9 +30,10 @@ pub struct CompletedStep {
     pub events: u32,
     /// The encoded batch, as stored.
     pub batch: Bytes,
-    /// Events before this offset were not part of the step.
+    /// The first offset to trace. Earlier events in the batch were not published, committed, mirrored or delivered in
+    /// this step.
     pub from: Offset,
-    /// Events older than this were not part of the step.
+    /// If set, events with an earlier timestamp are not traced, because the step skipped them.
     pub not_before: Option<Timestamp>,
     /// The start of the step, by this node's clock.
     pub started_at: SystemTime,
@@ -43,8 +44,8 @@ pub struct CompletedStep {
 
 /// Receives completed steps and creates spans for their sampled events.
 pub trait Traces: Send + Sync {
-    /// Called on the data path, so it must not block or parse the batch. Returns false if the step was dropped because
-    /// of overload.
+    /// Queues a completed step for tracing. Must not block or parse the batch, because it runs on the data path.
+    /// Returns false if the step was dropped because of overload.
     fn record(&self, step: CompletedStep) -> bool;
 }
 

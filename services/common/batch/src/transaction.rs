@@ -10,8 +10,8 @@ use meridian_types::{ProducerEpoch, ProducerId, Timestamp};
 use crate::layout::{ATTRIBUTES, BASE_SEQUENCE, CONTROL, CRC, TRANSACTIONAL};
 use crate::{BatchBuilder, BatchError, BatchView, Codec, Event, Producer, Sequence};
 
-/// The byte offsets of the kind and the number in a marker's record. They are fixed because every preceding length
-/// takes one byte.
+/// The byte positions of the kind (commit or abort) and the transaction number in a marker's record. They are fixed
+/// because every preceding length takes one byte.
 const KIND_OFFSET: usize = 7;
 const NUMBER_OFFSET: usize = 12;
 
@@ -22,11 +22,11 @@ pub struct Marker {
     pub epoch: ProducerEpoch,
     /// True for a commit, false for an abort.
     pub is_committed: bool,
-    /// The producer's transaction number, so that a duplicate marker does not end the next transaction. 0 means
-    /// whichever is open.
+    /// The producer's transaction number, so that a duplicate marker does not end the next transaction. 0 ends
+    /// whichever transaction is open.
     pub number: i32,
-    /// Whether the marker is the first batch of its epoch, so that the lane rejects the previous epoch. Otherwise it
-    /// has no sequence.
+    /// Whether the marker starts a new producer epoch (with sequence 0), so that the lane rejects batches of the
+    /// previous epoch. Other markers have no sequence number.
     pub fences: bool,
 }
 
@@ -77,7 +77,7 @@ pub fn outside_transaction(batch: Bytes) -> Bytes {
     }
 }
 
-/// Sets the transactional flag, as a transactional producer would. The inverse of [`outside_transaction`].
+/// Sets the transactional flag, as a transactional producer would. The inverse of [`clear_transactional_flag`].
 #[must_use]
 pub fn within_transaction(batch: Bytes) -> Bytes {
     match BatchView::new(&batch).map(|view| view.attributes()) {

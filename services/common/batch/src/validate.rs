@@ -81,7 +81,7 @@ pub(crate) fn validate_with_records<'a>(
     if stored == computed { Ok((info, records)) } else { Err(BatchError::MaxTimestamp { stored, computed }) }
 }
 
-/// Validates everything except `maxTimestamp`.
+/// Validates a batch's header and records, except for the `maxTimestamp` field.
 fn scan_records<'a>(
     view: &BatchView<'a>,
     limits: &Limits,

@@ -28,7 +28,7 @@ fn read_multi_byte(input: &mut &[u8], bits: u32) -> Result<u64, VarintError> {
     loop {
         let (&byte, rest) = input.split_first().ok_or(VarintError::Truncated)?;
         let low = u64::from(byte & 0x7f);
-        // Only some bits of the last byte may be set.
+        // Reject a final byte whose bits do not fit in the integer type.
         if shift + 7 > bits && low >> (bits - shift) != 0 {
             return Err(VarintError::Overflow);
         }

@@ -126,7 +126,7 @@ impl<'a> BatchView<'a> {
         &self.bytes[HEADER_BYTES..]
     }
 
-    /// Runs all checks that do not need the records decompressed. `in_transaction` allows a transactional batch.
+    /// Runs all checks that do not need the records decompressed.
     pub(crate) fn check(&self, limits: &Limits, in_transaction: bool) -> Result<CheckedHeader, BatchError> {
         if self.bytes.len() > limits.batch_bytes {
             return Err(BatchError::TooLarge { bytes: self.bytes.len(), limit: limits.batch_bytes });
@@ -173,7 +173,7 @@ impl<'a> BatchView<'a> {
     }
 }
 
-/// The header values that [`BatchView::check`] validated.
+/// The header values that [`BatchView::check_header`] validated.
 pub(crate) struct CheckedHeader {
     pub(crate) codec: Codec,
     pub(crate) events: u32,

@@ -14,7 +14,7 @@ pub use rocks_logs::find_hanging_rocks_log;
 /// The permissions of a written file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Readers {
-    /// Only the owner can read the file, at every moment.
+    /// Only the owner can read the file, even while it is being written.
     Owner,
     /// The system's default permissions.
     All,
@@ -57,7 +57,7 @@ pub fn decode_text(bytes: &[u8]) -> io::Result<String> {
 pub fn replace(path: &Path, bytes: &[u8], readers: Readers) -> io::Result<()> {
     let mut temp_path = path.as_os_str().to_owned();
     temp_path.push(".part");
-    // Remove a temporary file left by a crash, because others may be able to read it.
+    // Remove any temporary file left by a crash instead of reusing it, because other users may be able to read it.
     match fs::remove_file(&temp_path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
@@ -85,7 +85,7 @@ fn sync_parent_dir(path: &Path) -> io::Result<()> {
     fs::File::open(dir.unwrap_or(Path::new(".")))?.sync_all()
 }
 
-/// Other systems cannot open directories, so there is nothing to sync.
+/// Does nothing, because directories cannot be opened and synced on non-Unix systems.
 #[cfg(not(unix))]
 fn sync_folder_of(_: &Path) -> io::Result<()> {
     Ok(())

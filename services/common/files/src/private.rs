@@ -32,8 +32,8 @@ pub fn exposed_mode(_: &File, _: &Path) -> io::Result<Option<u32>> {
     Ok(None)
 }
 
-/// The kubelet writes a volume's files into a directory `..TIMESTAMP`, next to a link `..data` that points to the
-/// current one.
+/// Whether `path` is in a Kubernetes volume, which is recognised by a directory `..TIMESTAMP` next to a symlink
+/// `..data`.
 #[cfg(unix)]
 fn is_in_kubernetes_volume(path: &Path) -> bool {
     let is_payload = |dir: &Path| {

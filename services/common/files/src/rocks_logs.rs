@@ -11,10 +11,8 @@ const HEADER_BYTES: usize = 7;
 /// The record types that only occur in recycled log files.
 const RECYCLABLE_RECORD_TYPES: [u8; 6] = [5, 6, 7, 8, 11, 131];
 
-/// Returns the first log in `dir` that contains a recyclable record.
-///
-/// # Errors
-/// Fails if the directory or a log in it cannot be read.
+/// Returns the first write-ahead log or manifest in `dir` that would make RocksDB hang, because it has a record type of
+/// recycled logs.
 pub fn find_hanging_rocks_log(dir: &Path) -> io::Result<Option<PathBuf>> {
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
@@ -25,7 +23,7 @@ pub fn find_hanging_rocks_log(dir: &Path) -> io::Result<Option<PathBuf>> {
         match fs::read(&path) {
             Ok(log) if log.chunks(BLOCK_BYTES).any(has_recyclable_record) => return Ok(Some(path)),
             Ok(_) => {}
-            // The running process has deleted the log in the meantime.
+            // A running RocksDB deleted the log after the directory was listed.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
         }

@@ -111,8 +111,8 @@ impl Authority {
             )));
         }
         let key = KeyPair::generate().map_err(generation_error)?;
-        // Make the name unique. CAs with the same name are confused, so one's revocation list would be applied to the
-        // other's certificates.
+        // Add part of the public key to make the CA's name unique. Otherwise one CA's revocation list could be applied
+        // to the certificates of another CA with the same name.
         let key_suffix: String =
             key.public_key_raw().iter().skip(1).take(4).map(|b| format!("{b:02x}")).collect();
         let mut params = base_params(&format!("Meridian CA {key_suffix}"), validity);
@@ -197,7 +197,7 @@ impl Authority {
                 });
                 (first.clone(), names.collect::<Result<_, _>>()?, vec![ServerAuth])
             }
-            // SPIFFE allows no @ in its IDs.
+            // User certificates have no SPIFFE ID, because user names may contain `@`, which SPIFFE forbids.
             Subject::User(name) => (format!("user:{name}"), Vec::new(), vec![ClientAuth]),
             Subject::Service(name) => {
                 let id = uri_san(&format!("spiffe://{}/service/{name}", self.trust_domain))?;
@@ -236,10 +236,10 @@ impl Authority {
         Ok(leaf.issuer().as_raw() == ca.subject().as_raw())
     }
 
-    /// Returns a PEM revocation list with the entries of `previous` plus `revoked`.
+    /// Returns a PEM revocation list with the entries of `previous_list` plus `revoked`.
     ///
     /// # Errors
-    /// Fails if `previous` is not a valid revocation list.
+    /// Fails if `previous_list` is not a valid revocation list.
     pub fn revocation_list(
         &self,
         previous: Option<&str>,

@@ -19,10 +19,11 @@ use crate::stream::MaybeTlsStream;
 use crate::trust::{ExpectedPeer, PeerCertificate, Verifier};
 use crate::verification::{AnyHostVerifier, Verification};
 
-/// Before a handshake, the files are checked for changes if the last check is older than this.
+/// Before a handshake, the certificate files are checked for changes if the last check is older than this.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How long to wait for the server's first bytes, in addition to the round trip. An HTTP/2 server sends first.
+/// How long to wait after the handshake, on top of the round trip, for the server's first bytes or its rejection of the
+/// client certificate.
 const FIRST_READ_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The identity that a server's certificate must prove.
@@ -135,7 +136,7 @@ impl ClientTls {
                 first_read.map_err(connection_error)?;
             }
         }
-        // Only fully verified certificates are rechecked later.
+        // Keep the server's chain for later rechecks only if it was fully verified.
         let chain =
             stream.get_ref().1.peer_certificates().filter(|_| self.verification == Verification::Full);
         let certificate = chain.and_then(|chain| PeerCertificate::new(chain, expected, trust));

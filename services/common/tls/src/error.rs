@@ -66,7 +66,7 @@ pub enum TlsError {
     /// A certificate was given without its key, or a key without its certificate.
     #[error("{} cannot be used alone: specify both a certificate and its private key, or neither", file.display())]
     IncompleteKeyPair {
-        /// The one file that was given.
+        /// The certificate or key file that was given without its counterpart.
         file: PathBuf,
     },
     /// TLS between nodes is configured without a CA.
@@ -111,7 +111,7 @@ pub enum TlsError {
     Expired {
         owner: CertificateOwner,
         expired: SystemTime,
-        /// The local time.
+        /// The current time on the local clock.
         now: SystemTime,
     },
     /// A certificate is not valid yet.
@@ -120,7 +120,7 @@ pub enum TlsError {
     NotYetValid {
         owner: CertificateOwner,
         valid_from: SystemTime,
-        /// The local time.
+        /// The current time on the local clock.
         now: SystemTime,
     },
     /// The CA is expired or not yet valid, so it cannot issue certificates.
@@ -134,7 +134,7 @@ pub enum TlsError {
         from: SystemTime,
         /// The end of the CA's validity.
         until: SystemTime,
-        /// The local time.
+        /// The current time on the local clock.
         now: SystemTime,
     },
     /// A certificate is signed by an untrusted CA.
@@ -147,13 +147,13 @@ pub enum TlsError {
         /// Describes where the trusted CAs come from.
         trusted_cas: String,
     },
-    /// A certificate of an X.509 version before 3.
+    /// The certificate uses an X.509 version older than 3.
     #[error(
         "{owner} is an X.509 version 1 certificate, and TLS needs version 3; issue it again with a subjectAltName extension \
          (`openssl x509 -req -extfile FILE`), or with `meridian pki issue`"
     )]
     OldVersion { owner: CertificateOwner },
-    /// A CA's certificate in the place of a leaf certificate.
+    /// A CA certificate was presented instead of a leaf certificate.
     #[error(
         "{owner} is a CA certificate (basicConstraints CA:TRUE), and cannot identify a server or a \
          client. Issue a leaf certificate with CA:FALSE, and put the leaf certificate first in the file"
@@ -253,7 +253,7 @@ pub enum TlsError {
         /// The meaning of the alert, and a remedy.
         reason: String,
     },
-    /// The remote side sent any other alert.
+    /// The remote side sent a TLS alert that is not about the certificate.
     #[error("the remote side refused the connection: {reason}")]
     Refused {
         /// The meaning of the alert.
@@ -347,7 +347,7 @@ impl TlsError {
             }
             TlsCertificateError::Other(other) => match other.0.downcast_ref::<Self>() {
                 Some(tls_error) => tls_error.clone(),
-                // rustls passes on these errors of webpki without variants of its own.
+                // Match these webpki errors by their text, because rustls has no variants for them.
                 None => match other.to_string() {
                     name if name.contains("CaUsedAsEndEntity") => Self::AuthorityAsLeaf { owner },
                     name if name.contains("UnsupportedCertVersion") => Self::OldVersion { owner },
@@ -375,7 +375,7 @@ impl TlsError {
     }
 }
 
-/// Extracts the name from the library's format, such as `DnsName("a.example")`.
+/// Extracts the subject alternative name from webpki's debug format, such as `DnsName("a.example")`.
 fn bare_name(name: &str) -> &str {
     let inner = name.split_once('(').and_then(|(_, rest)| rest.strip_suffix(')'));
     inner.unwrap_or(name).trim_matches('"')

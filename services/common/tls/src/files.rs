@@ -69,7 +69,7 @@ pub(crate) fn read_private(key: &Path) -> Result<Vec<u8>, TlsError> {
     let mut text = Vec::new();
     file.read_to_end(&mut text).map_err(|error| read_error(key, &error))?;
     let text = normalise_encoding(text);
-    // The markers of PKCS #8 and of OpenSSL's traditional format.
+    // Detect an encrypted key, in PKCS #8 or in OpenSSL's traditional format.
     let markers = ["BEGIN ENCRYPTED PRIVATE KEY", "Proc-Type: 4,ENCRYPTED"];
     if markers.iter().any(|marker| String::from_utf8_lossy(&text).contains(marker)) {
         return Err(TlsError::EncryptedKey { key: key.to_owned() });

@@ -17,7 +17,7 @@ use crate::stream::MaybeTlsStream;
 
 type StdError = Box<dyn Error + Send + Sync>;
 
-/// A connector for hyper's client and for those that are built on it.
+/// A TCP or TLS connector for hyper and for the HTTP clients built on it.
 #[derive(Clone)]
 pub struct HttpDialer {
     tcp: HttpConnector,
@@ -25,7 +25,7 @@ pub struct HttpDialer {
 }
 
 impl HttpDialer {
-    /// Without `tls`, connections are plaintext regardless of the URL's scheme.
+    /// Creates a dialer. If `tls` is `None`, connections are plaintext regardless of the URL's scheme.
     pub fn new(tls: Option<ClientTls>, connect_timeout: Duration) -> Self {
         let mut tcp = HttpConnector::new();
         tcp.enforce_http(false);

@@ -102,7 +102,7 @@ impl CertificateNames {
         Ok(())
     }
 
-    /// Returns the remaining lifetime if it is a fifth of the total or less.
+    /// Returns the certificate's remaining lifetime if at most a fifth of its validity period is left.
     pub(crate) fn remaining_if_expiring(&self, now: SystemTime) -> Option<Duration> {
         let remaining = self.not_after.duration_since(now).unwrap_or_default();
         let lifetime = self.not_after.duration_since(self.not_before).unwrap_or_default();
@@ -116,7 +116,7 @@ impl CertificateNames {
     }
 }
 
-/// Shows the most specific name.
+/// Shows the certificate's most specific name: its node, else its principal or host names.
 impl fmt::Display for CertificateNames {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(node) = self.node() {

@@ -7,7 +7,7 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 
-/// The size of two maximal TLS records.
+/// The size of the read-ahead buffer, which fits two TLS records of the maximum size.
 const BUFFER_BYTES: usize = 32 * 1024;
 
 /// A stream with a read-ahead buffer.

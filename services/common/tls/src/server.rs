@@ -23,8 +23,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay before responding to a client that uses the wrong protocol.
 const MISMATCH_RESPONSE_DELAY: Duration = Duration::from_millis(100);
-/// How long a rejected connection is drained. Otherwise a client that is still sending would be reset before it reads
-/// the reason.
+/// How long to keep reading from a rejected connection, so that a client that is still sending is not reset before it
+/// reads the error.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The first byte of every TLS connection: the content type of a handshake record.
 const HANDSHAKE_RECORD: u8 = 0x16;
@@ -40,8 +40,8 @@ pub struct ServerTls {
 impl ServerTls {
     /// Loads the files of a TLS listener, which also accepts plaintext if `allows_plaintext` is set.
     ///
-    /// A certificate that is expired, not yet valid or not signed by one of the node's own CAs is loaded and logged.
-    /// The clock may be wrong, peers may trust other CAs, and the file can be replaced at run time.
+    /// A certificate that is expired, not yet valid or not signed by one of the node's own CAs is logged but still
+    /// loaded, because the clock may be wrong, peers may trust other CAs, and the file can be replaced at run time.
     ///
     /// # Errors
     /// Fails if a file is missing, accessible to other users, or invalid.
@@ -104,7 +104,8 @@ impl ServerTls {
             (_, speaks_tls) => {
                 let error = if speaks_tls { TlsError::TlsOnPlainPort } else { TlsError::PlainText };
                 let response = plaintext_response(first, &error.to_string());
-                // HTTP/2 clients show the reason only for requests that they have already sent.
+                // Wait before responding, because HTTP/2 clients show the error only for requests that they have
+                // already sent.
                 sleep(MISMATCH_RESPONSE_DELAY).await;
                 let _ = io.write_all(&response).await;
                 linger(io).await;
@@ -134,8 +135,8 @@ impl ServerTls {
         Ok(MaybeTlsStream::tls(stream, self.store.clone(), CertificateOwner::Client, certificate))
     }
 
-    /// Checks that a client's certificate is still valid. [`MaybeTlsStream`] does this itself; use this to close
-    /// gracefully first.
+    /// Checks that a client's certificate is still valid. Call this to close a connection gracefully before the
+    /// periodic check in [`MaybeTlsStream`] breaks it.
     ///
     /// # Errors
     /// Fails if the certificate has expired or was revoked, or its CA was removed.
@@ -196,8 +197,8 @@ impl ServerTls {
     }
 }
 
-/// Builds a plaintext error that the client is likely to display, in HTTP/2 if it speaks that and in HTTP/1.1
-/// otherwise. A TLS client can parse neither, and reports that.
+/// Builds a plaintext error response for a client that uses the wrong protocol: HTTP/2 if `first_bytes` is its preface,
+/// otherwise HTTP/1.1. A TLS client reports either as a protocol error.
 fn plaintext_response(first: &[u8], text: &str) -> Vec<u8> {
     // Send nothing to Kafka clients, which start with a zero byte. They would read "HTTP" as a length, and Java
     // clients would run out of memory.

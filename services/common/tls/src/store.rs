@@ -62,7 +62,7 @@ impl Audience {
         }
     }
 
-    /// Connections between nodes use only TLS 1.3.
+    /// Returns the TLS versions that the listener accepts. Connections between nodes use only TLS 1.3.
     fn versions(self) -> &'static [&'static SupportedProtocolVersion] {
         if matches!(self, Self::Nodes(_)) { &TLS13_ONLY } else { ALL_VERSIONS }
     }
@@ -105,7 +105,7 @@ pub struct TlsStatus {
 /// The configuration built from one version of the files.
 pub(crate) struct LoadedConfig {
     generation: u64,
-    /// `None` if the remote side is not asked for a certificate.
+    /// The CAs that verify the peer's certificate, or `None` if the peer is not asked for one.
     pub trust: Option<Arc<TrustStore>>,
     pub server: Option<Arc<ServerConfig>>,
     pub client: Option<Arc<ClientConfig>>,
@@ -141,7 +141,7 @@ struct ReloadState {
     checked_at: Instant,
     /// The file contents in use.
     active: FileContents,
-    /// Newer contents that failed to load, and whether that failure was logged.
+    /// Changed certificate files that failed to load, and whether that failure was logged.
     invalid: Option<(Result<FileContents, TlsError>, bool)>,
 }
 
@@ -211,8 +211,8 @@ impl CertificateStore {
             }
             Err(error) => error,
         };
-        // Files are not replaced simultaneously, so a first failure may be a half-finished update. Log it only when it
-        // repeats.
+        // Log a failure only when it repeats, because the first one may come from a certificate and key that are still
+        // being replaced.
         let was_logged = match &reload_state.invalid {
             Some((invalid, was_logged)) if *invalid == latest => Some(*was_logged),
             _ => None,
@@ -225,7 +225,7 @@ impl CertificateStore {
         Err(error)
     }
 
-    /// Refreshes unless the last check is more recent than `age`.
+    /// Reloads changed certificate files, unless they were checked within `max_age`.
     pub fn refresh_if_older(&self, age: Duration) {
         let at = self.reload_state.lock().unwrap_or_else(PoisonError::into_inner).checked_at;
         if at.elapsed() >= age {

@@ -127,8 +127,8 @@ impl<IO> MaybeTlsStream<IO> {
 }
 
 impl<IO: AsyncRead + AsyncWrite + Unpin> MaybeTlsStream<IO> {
-    /// A peer that rejects the certificate sends an alert and closes. A writer sees only the close, so try to read the
-    /// alert.
+    /// Replaces a broken-pipe or reset error with the peer's TLS alert, if one can be read, because a writer would
+    /// otherwise not learn that its certificate was rejected.
     fn translate_write_error(&mut self, error: io::Error, context: &mut Context<'_>) -> io::Error {
         if let Inner::Tls(io, ..) = &mut self.io
             && matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset)
@@ -177,7 +177,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncRead for MaybeTlsStream<IO> {
 impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncWrite for MaybeTlsStream<IO> {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        // Check on writes too, because a peer that stops reading is not read from either.
+        // Recheck the certificate on writes too, because a connection that is blocked on writing may never be read.
         this.poll_trust(context)?;
         let written = ready!(either!(this, stream => stream.poll_write(context, bytes)));
         Poll::Ready(written.map_err(|error| this.translate_write_error(error, context)))

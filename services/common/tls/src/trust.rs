@@ -70,7 +70,8 @@ impl ExpectedPeer {
 /// The trusted CAs and their revocation lists.
 #[derive(Debug)]
 pub(crate) struct TrustStore {
-    /// Increases whenever the CAs or revocation lists change.
+    /// A counter that increases whenever the CAs or revocation lists change, so that open connections are verified
+    /// again.
     pub generation: u64,
     roots: Arc<RootCertStore>,
     subjects: Vec<DistinguishedName>,
@@ -92,7 +93,7 @@ impl TrustStore {
                 }
             }
             None => {
-                // System stores usually contain some certificates that cannot be parsed.
+                // Skip certificates that cannot be parsed, because system stores usually contain some.
                 roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
             }
         }
@@ -175,8 +176,8 @@ impl TrustStore {
             ExpectedPeer::Node(_) => {
                 self.check_chain(end_entity, intermediates, now)?;
                 if self.has_revocations {
-                    // A node certificate is also valid for clients, and only the client verifier checks revocation
-                    // without a host name.
+                    // Check revocation with the client verifier, because only it works without a host name. Node
+                    // certificates are valid for client authentication too.
                     self.client_verifier.verify_client_cert(end_entity, intermediates, now)?;
                 }
             }
@@ -251,7 +252,7 @@ pub(crate) use impl_signature_checks;
 #[derive(Debug)]
 pub(crate) struct Verifier {
     pub trust: Arc<TrustStore>,
-    /// `None` to expect the host name of the handshake.
+    /// The identity that the peer must prove. If `None`, a server must match the handshake's host name.
     pub expected: Option<ExpectedPeer>,
 }
 

@@ -26,7 +26,8 @@ impl Hlc {
         Timestamp(self.0 >> 16)
     }
 
-    /// Returns the HLC time of the next frame: `max(now, self + 1)`. See invariant 7 in docs/internals/invariants.md.
+    /// Returns the HLC time of the next frame: `max(now, self + 1)`, so that it increases even if the clock does not
+    /// (invariant 7 in docs/internals/invariants.md).
     #[must_use]
     pub fn tick(self, now: Timestamp) -> Self {
         Self::at(now).max(Self(self.0 + 1))

@@ -134,7 +134,7 @@ impl Seq {
 }
 
 impl LogEpoch {
-    /// The epoch after this one.
+    /// Returns the next log epoch.
     #[must_use]
     pub const fn next(self) -> Self {
         Self(self.0 + 1)
@@ -142,7 +142,7 @@ impl LogEpoch {
 }
 
 impl SetVersion {
-    /// The version after this one.
+    /// Returns the next replica set version.
     #[must_use]
     pub const fn next(self) -> Self {
         Self(self.0 + 1)
@@ -150,13 +150,14 @@ impl SetVersion {
 }
 
 impl LeaderEpoch {
-    /// The epoch after this one.
+    /// Returns the next leader epoch.
     #[must_use]
     pub const fn next(self) -> Self {
         Self(self.0 + 1)
     }
 
-    /// Converts to a log epoch. In a shard's origin, both epochs have the same number (docs/internals/replication.md).
+    /// Converts a leader epoch to a log epoch. Valid only in the region that writes the shard (its origin), where both
+    /// have the same number.
     pub const fn in_origin(self) -> LogEpoch {
         LogEpoch(self.0)
     }
@@ -175,9 +176,9 @@ impl ProducerId {
 /// One incarnation of a region. Each lane is written by exactly one origin.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Origin {
-    /// The region.
+    /// The id of the region.
     pub region: RegionId,
-    /// The region's incarnation.
+    /// The region's incarnation number, which increases each time the region is restored.
     pub incarnation: Incarnation,
 }
 
@@ -197,13 +198,13 @@ impl Origin {
         LeaderEpoch((if earlier_incarnations > 255 { 255 } else { earlier_incarnations as u32 }) << 22)
     }
 
-    /// Returns whether this origin is an earlier incarnation than the region's current origin, `now`.
+    /// Returns whether this origin is an earlier incarnation of the same region as `current_origin`.
     pub fn is_past(self, now: Self) -> bool {
         self.region == now.region && self.incarnation < now.incarnation
     }
 
-    /// Encodes the origin as in frames and keys: the region in the high 16 bits, and the incarnation in the low 16
-    /// bits.
+    /// Packs the origin as it is stored in log frames and index keys: the region in the high 16 bits, and the
+    /// incarnation in the low 16 bits.
     pub const fn to_u32(self) -> u32 {
         ((self.region.0 as u32) << 16) | self.incarnation.0 as u32
     }
@@ -238,9 +239,9 @@ impl fmt::Display for ShardId {
 /// The log of one partition of a stream, as written by one origin. Its offsets are contiguous.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Lane {
-    /// The stream.
+    /// The stream that the lane belongs to.
     pub stream: StreamId,
-    /// The partition.
+    /// The partition of the stream that the lane belongs to.
     pub partition: Partition,
     /// The only origin that appends to the lane.
     pub origin: Origin,

@@ -8,8 +8,8 @@ use crate::settings::{MaxMessageBytes, Setting};
 /// The default maximum event size, in bytes of key, value and headers. A stream can allow larger events; see
 /// [`event_bytes`].
 pub const EVENT_BYTES: usize = 1024 * 1024;
-/// The highest event size limit that a stream can have, in bytes. Such an event, with its header lengths, still fits in
-/// an uncompressed batch.
+/// The highest event size limit that a stream can be given, in bytes. It leaves room for one such event and its framing
+/// in an uncompressed batch.
 pub const LARGE_EVENT_BYTES: usize = BATCH_BYTES - 16 * 1024;
 /// The stream label that stores the Kafka topic setting `max.message.bytes`.
 pub const MESSAGE_BYTES_LABEL: &str = MaxMessageBytes::LABEL;
@@ -21,7 +21,7 @@ pub const PARTITIONS: u32 = 1024;
 pub const NAME_BYTES: usize = 249;
 /// The maximum number of events in a batch.
 pub const BATCH_EVENTS: usize = 1_000_000;
-/// The highest node id. Producer ids reserve 15 bits for it.
+/// The highest node id, because a producer id embeds the node id in 15 bits.
 pub const NODE_IDS: u32 = (1 << 15) - 1;
 /// The maximum number of shards in one incarnation of a region.
 pub const SHARDS: u16 = 1024;

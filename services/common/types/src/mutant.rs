@@ -9,19 +9,19 @@
 pub enum Mutant {
     /// A leader counts its own frames as flushed when it appends them.
     AckBeforeFlush,
-    /// A replica responds to a fence before its promise is synced.
+    /// A replica answers an election's fence request before syncing its promise to reject older epochs.
     PromiseNotSynced,
-    /// A leader counts frames of earlier epochs before one of its own is flushed at a majority.
+    /// A leader commits frames of earlier epochs before a frame of its own epoch is flushed at a majority.
     OldEpochCounts,
     /// A follower keeps frames that its new leader does not have.
     NoTruncation,
     /// A follower reports flushed frames beyond the prefix that it shares with its leader, and the leader counts them.
     BeyondMatched,
-    /// A duplicate is acknowledged before its original is committed.
+    /// A duplicate batch is acknowledged before the original batch is committed.
     DuplicateEarly,
     /// A leader exposes frames to readers and mirrors before they are committed.
     UncommittedLeaves,
-    /// A frame is lost between a link and its mirror, which accepts the following frames.
+    /// A frame is lost on a cross-region link, and the mirror still accepts the frames after it.
     ResumeTooFar,
     /// A leader serves a linearizable read without consulting its followers.
     StaleRead,
@@ -33,13 +33,14 @@ pub enum Mutant {
     TruncationNotWritten,
     /// A restarted process leads on the basis of an election that it won before the restart.
     RestartedLeads,
-    /// A fenced leader continues to count and acknowledge frames.
+    /// A leader that a newer epoch has fenced continues to commit and acknowledge frames.
     FencedCounts,
-    /// A fenced follower continues to append and report in the lower epoch.
+    /// A follower that a newer epoch has fenced continues to append and acknowledge frames of the older epoch.
     FencedReports,
     /// The first replica to respond wins an election, instead of the one with the longest log.
     ShortestWins,
-    /// A durable mark from an earlier leader term of a mirror is counted.
+    /// A mirror's durable mark (how far it has stored the log) is trusted although it comes from an earlier leader
+    /// term.
     OldDurableMark,
     /// The HLC moves backwards with the leader's clock.
     HlcGoesBack,
@@ -47,13 +48,14 @@ pub enum Mutant {
     DoubtCounts,
     /// A damaged replica is trusted again as soon as its log agrees with a leader's.
     DoubtEndsEarly,
-    /// A damaged replica does not persist that its log is in doubt.
+    /// A damaged replica does not persist the flag that marks its log as untrustworthy.
     DoubtNotWritten,
-    /// A damaged replica follows a leader without first finding out which promises it may have made.
+    /// A damaged replica follows a leader without first finding out which election promises it may have lost.
     DoubtFollowsAtOnce,
-    /// A surviving replica keeps unapplied frames of a closed incarnation.
+    /// A replica that survives a region restore keeps unapplied frames of the old incarnation.
     PastIsReplayed,
-    /// A surviving replica ignores the volume's applied mark, and keeps only what its index has flushed.
+    /// A replica that survives a region restore ignores the applied position recorded in its volume, and keeps only
+    /// what its index has flushed.
     MarkForgotten,
     /// A restored region does not look up a producer in its past incarnations.
     PastForgotten,
@@ -65,23 +67,23 @@ pub enum Mutant {
     ReleasedTooEarly,
     /// A truncation record is not rewritten when the file that contains it is deleted.
     TruncationForgotten,
-    /// A row is lost when the file that contains its frame is settled.
+    /// A stored row is lost when the volume file that contains its frame is cleaned up.
     RowsForgotten,
-    /// A log that resumes after deleted frames learns the end of only one of their lanes.
+    /// A log that resumes after deleted frames learns the end offset of only one of the lanes in those frames.
     SliceSkipped,
     /// A reader is not notified of events that are no longer retained.
     GapNotTold,
     /// A worker receives events before their lease is stored in the log.
     LeasedBeforeKept,
-    /// A commit is accepted from a member that has lost the partition.
+    /// An offset commit is accepted from a group member that no longer owns the partition.
     CommitNotFenced,
-    /// A member commits the position that it has read, not the position that it has processed.
+    /// A group member commits the offset that it has read, not the offset that it has processed.
     CommitsWhatWasRead,
     /// A queue that is restored from its rows resumes at the previous coordinator's read position.
     QueueReadsOn,
     /// Dead letters are published before the log has recorded their batch.
     LettersNotNoted,
-    /// Pending rows are written to the log in arbitrary order, one per frame.
+    /// Pending state rows are written to the log in arbitrary order, one per frame, instead of together.
     RowsTornApart,
 }
 

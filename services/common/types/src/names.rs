@@ -33,7 +33,7 @@ pub enum NameError {
     Character {
         /// The kind of name, such as `stream` or `tenant`.
         kind: &'static str,
-        /// The name as given.
+        /// The invalid name.
         name: String,
         /// The first invalid character.
         character: char,
@@ -43,7 +43,7 @@ pub enum NameError {
     Start {
         /// The kind of name, such as `stream` or `tenant`.
         kind: &'static str,
-        /// The name as given.
+        /// The invalid name.
         name: String,
     },
 }

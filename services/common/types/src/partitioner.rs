@@ -24,10 +24,11 @@ pub fn murmur2(key: &[u8]) -> u32 {
     hash ^ (hash >> 15)
 }
 
-/// Returns a key's partition: `(murmur2(key) & 0x7fffffff) mod partitions`, the same as Kafka's default partitioner.
+/// Returns a key's partition: `(murmur2(key) & 0x7fffffff) mod partition_count`, the same as Kafka's default
+/// partitioner.
 ///
 /// # Panics
-/// If `partitions` is 0. The catalog rejects such a stream.
+/// If `partition_count` is 0. The catalog rejects such a stream.
 pub fn partition_for_key(key: &[u8], partitions: u32) -> Partition {
     assert!(partitions > 0, "a stream has at least one partition");
     Partition((murmur2(key) & 0x7fff_ffff) % partitions)

@@ -62,15 +62,15 @@ impl fmt::Display for MaxMessageBytes {
 /// Kafka's `cleanup.policy`. Only the Kafka protocol enforces it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CleanupPolicy {
-    /// Whether events must have a key. No compaction takes place.
+    /// Whether the policy includes `compact`. This only requires events to have a key; Meridian does not compact.
     pub compact: bool,
     /// Whether `retention.ms`, `retention.bytes` and DeleteRecords apply.
     pub delete: bool,
 }
 
 impl CleanupPolicy {
-    /// Reads a comma-separated list, in which unknown entries are ignored, because the label accepts any text. Without a
-    /// list, the policy is `delete`.
+    /// Parses a comma-separated `cleanup.policy` value, which defaults to `delete`. Unknown entries are ignored,
+    /// because the label accepts any text.
     pub fn from_list(list: Option<&String>) -> Self {
         let has =
             |policy| list.map_or("delete", String::as_str).split(',').any(|entry| entry.trim() == policy);
@@ -127,7 +127,7 @@ impl MeteringWindow {
         is_valid.then_some(Self(ms)).ok_or(Self::EXPECTED)
     }
 
-    /// Returns the length in milliseconds.
+    /// Returns the metering window's length in milliseconds.
     pub const fn as_millis(self) -> u64 {
         self.0
     }

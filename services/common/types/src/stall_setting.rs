@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The label's key. Its value is a number of milliseconds.
+/// The key of the stream label that sets how many milliseconds a transaction may stall the stream before it is skipped.
 pub const SKIP_STALLED_LABEL: &str = "meridian.skip-stalled-transactions-after-ms";
-/// The lowest valid value: a transaction does not count as stalled any sooner.
+/// The lowest valid value of `SKIP_STALLED_LABEL`, because no transaction counts as stalled sooner.
 pub const SKIP_STALLED_MIN_MS: u64 = 5_000;
 
 /// Returns how long a transaction can stall a stream with these labels before it is skipped, or `None` if the label is

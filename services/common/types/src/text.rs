@@ -35,7 +35,7 @@ pub fn writer_name<N: PartialEq + fmt::Display>(region: &str, incarnation: N, cu
 impl FromStr for Origin {
     type Err = NumbersError;
 
-    /// The inverse of `Display`.
+    /// Parses an origin such as `r1.1`.
     fn from_str(text: &str) -> Result<Self, NumbersError> {
         let numbers = text.strip_prefix('r').and_then(|numbers| numbers.split_once('.'));
         let origin = numbers.and_then(|(region, incarnation)| {
@@ -49,7 +49,7 @@ impl FromStr for Origin {
 impl FromStr for ShardId {
     type Err = NumbersError;
 
-    /// The inverse of `Display`.
+    /// Parses a shard id such as `r1.1/0`.
     fn from_str(text: &str) -> Result<Self, NumbersError> {
         let parts =
             text.split_once('/').and_then(|(origin, no)| Some((origin.parse().ok()?, no.parse().ok()?)));

@@ -25,13 +25,13 @@ pub enum RequestResource {
     Cluster,
     /// A tenant. An empty name means the caller's home tenant.
     Tenant(String),
-    /// A stream.
+    /// The stream that the request names, if any.
     Stream(Option<v1::StreamRef>),
     /// A consumer group of a stream.
     Group(Option<v1::StreamRef>, String),
     /// The resource of a grant.
     Grant(String),
-    /// The cluster, unless the caller owns this organisation.
+    /// An organisation, by name. Its owners are allowed; other callers need the permission on the whole cluster.
     Organisation(String),
 }
 

@@ -26,11 +26,12 @@ pub const MAX_PUBLISH_HEADERS: usize = 100_000;
 /// Size of a gRPC message prefix: a flag byte and a four-byte length.
 pub const GRPC_PREFIX_BYTES: usize = 5;
 
-/// Largest HTTP/2 frame that nodes and clients accept from a node. A batch or log chunk is then written in one system
-/// call, whereas the default of 16 KiB needs many.
+/// The largest HTTP/2 frame that nodes and clients accept from a node. It exceeds the default of 16 KiB so that a batch
+/// or log chunk can be written in one system call.
 pub const MAX_HTTP_FRAME_BYTES: u32 = 256 * 1024;
 
-/// Codec buffer size for streams of log chunks. Only nodes open such streams, so there are few of them.
+/// The codec buffer size for gRPC streams of log chunks. It can be large, because only nodes open such streams, so
+/// there are few.
 const CHUNK_BUFFER_BYTES: usize = 128 * 1024;
 
 /// Field number of `PublishRequest.events`.
@@ -85,7 +86,7 @@ impl<U: Message + Default + 'static> Decoder for BoundedDecoder<U> {
     type Error = Status;
 
     fn decode(&mut self, bytes: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
-        // A message's buffer is contiguous.
+        // Counting needs the whole message in one slice, which tonic's contiguous buffer provides.
         if TypeId::of::<U>() == TypeId::of::<PublishRequest>() && bytes.chunk().len() == bytes.remaining() {
             count_publish(bytes.chunk())?;
         }
@@ -140,7 +141,7 @@ pub fn frame_head(message: &impl Message, tag: u32, len: usize) -> Bytes {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PublishCounts {
     pub events: usize,
-    /// Total across all events.
+    /// The total number of headers across all events.
     pub headers: usize,
 }
 
@@ -224,7 +225,7 @@ mod tests {
         }
         assert!(count_publish(&[0xff; 64]).is_ok());
         assert!(decode::<PublishRequest>(vec![0xff; 64].into()).is_err());
-        // One length exceeds the buffer, and the other exceeds the address space.
+        // Test a field length that exceeds the buffer, and one that exceeds the address space.
         assert!(count_publish(&[0x12, 0x7f, 0]).is_ok());
         let huge_length = [0x12, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01];
         assert!(count_publish(&huge_length).is_ok());

@@ -261,7 +261,7 @@ impl ApiError {
         Self { reason, message: message.into(), retry_after: None, metadata: BTreeMap::new() }
     }
 
-    /// Adds a detail.
+    /// Adds a key-value pair to the error's `metadata`.
     #[must_use]
     pub fn with(mut self, key: &str, value: impl fmt::Display) -> Self {
         self.metadata.insert(key.to_owned(), value.to_string());

@@ -60,7 +60,8 @@ fn field_fact(scope: &str, message: &DescriptorProto, field: &FieldDescriptorPro
         Type::Message | Type::Enum | Type::Group => field.type_name().to_owned(),
         scalar => scalar.as_str_name().to_owned(),
     };
-    // The compiler wraps each optional field in a synthetic oneof, which the label already covers.
+    // Ignore the synthetic oneof that the compiler wraps around each optional field, because the `optional` label
+    // already covers it.
     let oneof = field.oneof_index.filter(|_| !field.proto3_optional()).and_then(|index| {
         Some(format!(" in oneof {}", message.oneof_decl.get(usize::try_from(index).ok()?)?.name()))
     });
@@ -89,7 +90,7 @@ fn method_fact(service: &str, method: &MethodDescriptorProto) -> String {
     )
 }
 
-/// Returns the facts that `new` removes or changes, and the facts that it adds.
+/// Returns the schema properties that `new_schema` removes or changes, and those that it adds.
 fn compare(old: &FileDescriptorSet, new: &FileDescriptorSet) -> (Vec<String>, Vec<String>) {
     let (old, new) = (facts(old), facts(new));
     (old.difference(&new).cloned().collect(), new.difference(&old).cloned().collect())
@@ -97,7 +98,7 @@ fn compare(old: &FileDescriptorSet, new: &FileDescriptorSet) -> (Vec<String>, Ve
 
 fn current_descriptors() -> FileDescriptorSet {
     let mut set = FileDescriptorSet::decode(DESCRIPTORS).expect("the compiled descriptors are valid");
-    // The imported `descriptor.proto` belongs to the protobuf compiler.
+    // Leave out the imported `descriptor.proto`, because it belongs to the protobuf compiler.
     set.file.retain(|file| file.package() != "google.protobuf");
     for file in &mut set.file {
         file.source_code_info = None;
@@ -321,7 +322,7 @@ fn detects_every_kind_of_breaking_change() {
         ),
     ];
     let mut old = current_descriptors();
-    // Add a reservation, so that one of the changes can remove it.
+    // Reserve a field name, so that one of the test cases can remove the reservation.
     message(&mut old, "Event").reserved_name.push("partition_key".to_owned());
     for (description, change, expected_prefix) in changes {
         let mut new = old.clone();

@@ -12,9 +12,9 @@ use meridian_types::{LeaderEpoch, NodeId, Seq};
 /// The sender of replicated frames.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FrameSource {
-    /// A link, which feeds the leader of a mirror.
+    /// A cross-region link, which sends the origin's frames to the leader of a mirror.
     Link,
-    /// The shard's leader, with its committed mark.
+    /// The shard's leader, with the last seq that it has committed.
     Leader(NodeId, Seq),
 }
 
@@ -25,14 +25,14 @@ pub struct CheckpointQueue(VecDeque<(LeaderEpoch, FrameSource, Frame)>);
 /// The next item of a [`CheckpointQueue`].
 #[derive(Debug)]
 pub enum QueueItem {
-    /// A run of ordinary frames.
+    /// Consecutive frames from one sender and epoch, none of which is a checkpoint.
     Frames(LeaderEpoch, FrameSource, Vec<Frame>),
     /// A checkpoint that replaces dropped frames.
     Checkpoint(LeaderEpoch, Frame),
 }
 
 impl CheckpointQueue {
-    /// Returns whether `frames` must go through the queue: it is not empty, or they contain a checkpoint.
+    /// Returns whether `frames` must be queued, because they contain a checkpoint or earlier frames are still queued.
     pub fn must_queue(&self, frames: &[Frame]) -> bool {
         !self.0.is_empty() || frames.iter().any(is_checkpoint)
     }

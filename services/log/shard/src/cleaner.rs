@@ -18,12 +18,12 @@ use crate::lane_starts::{OldestEventCache, drop_before};
 use crate::retention_clock::{RetentionClock, add_duration};
 use crate::{ReadError, Reader, RetentionLookup};
 
-/// A file is compacted once 1/N of its frame bytes are dead.
+/// A volume file is compacted once at least 1/N of its frame bytes are dead (no longer needed).
 const DEAD_FRACTION_DIVISOR: u64 = 5;
-/// Number of passes to wait before compacting a file that has just started to expire, unless space is low. The rest
-/// usually expires too, and then need not be rewritten.
+/// Number of cleaner passes to wait before compacting a file that has just started to expire, unless space is low. The
+/// rest of the file usually expires meanwhile, and then need not be rewritten.
 const COMPACTION_DELAY_PASSES: u32 = 3;
-/// Bytes rewritten in one write. A publish may have to wait for that write.
+/// Maximum bytes that compaction rewrites in one write. It is small because a publish may have to wait for that write.
 const COMPACTION_STEP_BYTES: usize = 128 * 1024;
 /// Scanning all lanes uses at most 1/N of a core, unless space is low.
 const SCAN_CPU_DIVISOR: u32 = 200;
@@ -31,8 +31,8 @@ const SCAN_CPU_DIVISOR: u32 = 200;
 const MAX_INTERVAL_FACTOR: u32 = 6;
 /// Initial and maximum backoff for a file that cannot be compacted now. The backoff doubles after each attempt.
 const RETRY_BACKOFF_BOUNDS: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(3600));
-/// Minimum number of files to reclaim before the reserve is used. On a full disk, two files are created from the
-/// reserve before any is removed, so reclaiming fewer would shrink it.
+/// Minimum number of files that a compaction must free before it may use the reserved disk space. On a full disk it
+/// takes two files from the reserve before removing any, so freeing fewer would shrink the reserve.
 const MIN_FILES_FOR_RESERVE: usize = 3;
 /// Default time after which dead data is removed from the disk.
 const DEFAULT_MAX_DEAD_AGE: Duration = Duration::from_secs(24 * 3600);
@@ -42,7 +42,8 @@ const DEFAULT_MAX_DEAD_AGE: Duration = Duration::from_secs(24 * 3600);
 pub struct CleanerConfig {
     /// Interval between scans of all lanes.
     pub interval: Duration,
-    /// Dead data is removed from the disk after this time, however small it is.
+    /// Maximum time that deleted data stays on disk. After that its file is compacted, however little of the file is
+    /// dead.
     pub max_dead_age: Duration,
     /// How long a released file stays readable before it is removed.
     pub grace: Duration,
@@ -63,7 +64,7 @@ impl Default for CleanerConfig {
 pub struct CleanupReport {
     /// Number of events deleted.
     pub events: u64,
-    /// Size of the deleted events.
+    /// Total size of the deleted events, in bytes.
     pub bytes: u64,
     /// The deleted events that were still within their retention, and were dropped to free disk space.
     pub early_drops: Vec<EarlyDrop>,
@@ -78,7 +79,8 @@ pub(crate) struct Cleaner {
     pub retention_of: RetentionLookup,
     oldest: OldestEventCache,
     pressure: DiskPressure,
-    /// Files that are compacted but not yet released, each with the last round seen in it.
+    /// Maps each volume file that is compacted but not yet released to the number of the last write round (one write
+    /// and fsync) in it.
     pub compacted: BTreeMap<u64, u64>,
     /// Files to compact in this pass.
     due_files: Vec<u64>,
@@ -129,7 +131,8 @@ impl Cleaner {
         let now = self.retention_clock.now(self.reader.index(), clock.now(), Instant::now())?;
         self.now = now;
         let mut report = CleanupReport::default();
-        // A process that has run out of file descriptors cannot write either, although the disk has space.
+        // Check free space too, because the writer also reports being full when the process has run out of file
+        // descriptors.
         let lacks_space =
             || self.writer.shortfall(self.writer.file_bytes()).is_ok_and(|missing_bytes| missing_bytes > 0);
         let is_full = self.writer.is_full() && lacks_space();
@@ -144,8 +147,8 @@ impl Cleaner {
         let (active_file, _) = self.reader.volume().end();
         let mut due = self.select_due_files(now, active_file, shortfall);
         if due.contains(&active_file) {
-            // The active file can be compacted only after the writer has moved to a new one. On a full disk, do not
-            // spend space on that.
+            // Make the writer switch to a new file, so that the active one can be compacted later. Skip this on a full
+            // disk, because the new file needs space.
             if !self.writer.is_full() {
                 let _ = self.writer.release(&[], &[]);
             }
@@ -218,7 +221,7 @@ impl Cleaner {
             }
             let start = match retention.retained_start(&self.reader, lane, &state, now) {
                 Ok(start) => start,
-                // The lane is trimmed after it is repaired.
+                // Skip a damaged lane. A later pass trims it once it is repaired.
                 Err(ReadError::Volume(error)) => {
                     tracing::debug!(%lane, %error, "cannot trim a lane until it is repaired");
                     continue;
@@ -236,8 +239,8 @@ impl Cleaner {
         Ok(live_bytes)
     }
 
-    /// Returns the files to compact, ordered by most dead bytes: those with enough dead data, or with overdue dead
-    /// data. If space is low, less dead data suffices until `shortfall` is covered.
+    /// Returns the files with enough dead data, or dead data older than `max_dead_age`, most dead bytes first. If space
+    /// is low, files with less dead data are added until `shortfall_bytes` is covered.
     fn select_due_files(&self, now: Timestamp, active_file: u64, shortfall: u64) -> Vec<u64> {
         let blocking_files = self.writer.files_blocking_release();
         let is_deferred = |file| self.retry_schedule.get(&file).is_some_and(|(at, _)| Instant::now() < *at);
@@ -258,7 +261,7 @@ impl Cleaner {
         };
         due.retain(|(file, dead)| {
             let is_dead = if *file == active_file {
-                // Compacting the active file also wastes its unused space.
+                // Measure the active file against its full size, because compacting it also wastes its unused space.
                 dead.bytes >= self.writer.file_bytes() / DEAD_FRACTION_DIVISOR
             } else {
                 let reclaimable = self.pressure.reclaimable_bytes(dead.bytes);
@@ -275,8 +278,8 @@ impl Cleaner {
         due.into_iter().map(|(file, _)| file).collect()
     }
 
-    /// Returns whether the live data of the first due files fits in one file, which may then be allocated from the
-    /// reserve.
+    /// Returns whether compaction may take a file from the reserved disk space: only if the live data of the next
+    /// `MIN_FILES_FOR_RESERVE` due files fits in it.
     fn should_use_reserve(&self) -> bool {
         let plans = self.due_files.iter().filter_map(|file| self.plan_compaction(*file).ok().flatten());
         let live: Vec<u64> = plans.take(MIN_FILES_FOR_RESERVE).map(|plan| plan.live_bytes()).collect();
@@ -295,8 +298,8 @@ impl Cleaner {
         Compaction::plan(&scanned, &self.writer.log_ends(), index, volume)
     }
 
-    /// Rewrites the live frames of a file. Returns the last round seen in the file, or `None` if it cannot be compacted
-    /// now.
+    /// Rewrites the live frames of a file. Returns the number of the file's last write round, or `None` if it cannot be
+    /// compacted now.
     fn rewrite_live_frames(&mut self, file: u64) -> Result<Option<u64>, CompactionError> {
         let (index, volume) = (self.reader.index(), self.reader.volume());
         // Scanning the file is CPU-intensive, so run it at low priority.
@@ -337,8 +340,8 @@ impl Cleaner {
         }
     }
 
-    /// Returns whether enough files are compacted to release them. Releasing creates a new file, so a single one frees
-    /// no space.
+    /// Returns whether to release the compacted files now. Usually at least two are needed, because releasing creates
+    /// one new file.
     pub fn should_release(&self) -> bool {
         let dead = self.reader.index().dead_bytes_by_file();
         let is_overdue = |file| dead.get(file).is_none_or(|dead| self.is_overdue(dead));
@@ -356,7 +359,7 @@ impl Cleaner {
         released
     }
 
-    /// Removes files that no longer have readers.
+    /// Deletes released volume files, after their readers have had time to finish.
     pub fn remove(&self, files: &[u64]) -> Result<(), IndexError> {
         for &file in files {
             if let Err(error) = self.writer.recycle(self.reader.volume(), file) {
@@ -372,7 +375,7 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Returns the applied mark of each shard.
+/// Returns the seq of each shard's last frame that is applied to the index.
 fn applied_marks(index: &Index) -> Result<Vec<(ShardId, Seq)>, IndexError> {
     Ok(index.shards()?.into_iter().map(|(shard, mark)| (shard, mark.seq)).collect())
 }

@@ -3,9 +3,9 @@
 
 use std::time::{Duration, Instant};
 
-/// Time within which all due files should be compacted.
+/// Compaction is paced to finish all pending files within this many seconds.
 const TARGET_DURATION_SECS: f64 = 600.0;
-/// All due files should be compacted before the volume has grown by this fraction.
+/// Compaction is paced to finish all pending files before the volume has grown by this fraction.
 const MAX_GROWTH_RATIO: f64 = 0.5;
 /// The pause after a write is at least this multiple of the write's duration.
 const MIN_PAUSE_FACTOR: u32 = 3;
@@ -22,8 +22,8 @@ pub(crate) struct CompactionThrottle {
 }
 
 impl CompactionThrottle {
-    /// Updates the target rate from the bytes ever `written` to the volume, the bytes `stored` in it, and the bytes
-    /// `due` to be rewritten.
+    /// Updates the target rate from the bytes ever written to the volume, the bytes stored in it now, and the bytes
+    /// that compaction still has to rewrite.
     pub fn update(&mut self, now: Instant, written: u64, stored: u64, due: u64) {
         let previous = self.last_sample.replace((written, now));
         let growth_rate = previous.map_or(0.0, |(previous, at)| {
@@ -53,7 +53,7 @@ mod tests {
     const MB: u64 = 1_000_000;
     const WRITE_TIME: Duration = Duration::from_millis(1);
 
-    /// Returns a throttle that has observed ten seconds of writes at `rate` bytes per second.
+    /// Returns a throttle that has observed ten seconds of writes at `bytes_per_sec`.
     fn throttle_for(rate: u64, stored: u64, due: u64) -> CompactionThrottle {
         let (mut throttle, now) = (CompactionThrottle::default(), Instant::now());
         throttle.update(now, 0, stored, due);

@@ -15,7 +15,8 @@ use crate::{ReadError, Reader};
 /// Maximum size of one read, unless a single frame is larger. Small enough to delay a writer by only about a
 /// millisecond.
 const MAX_EXTENT_BYTES: u64 = 256 * 1024;
-/// Largest gap between two frames that is read through. A separate read would take as long.
+/// Largest gap between two frames, in bytes, that one disk read spans. Reading such a gap is no slower than starting a
+/// separate read.
 const MAX_GAP_BYTES: u64 = 16 * 1024;
 /// Number of index rows buffered across all lanes of a pass. `ROWS_PER_LANE_BOUNDS` gives the minimum and maximum for
 /// each lane.
@@ -43,7 +44,7 @@ pub struct LaneDigest {
     pub events: u64,
     /// Number of frames digested.
     pub frames: u64,
-    /// Total size of the digested frames.
+    /// Total size of the digested frames, in bytes.
     pub bytes: u64,
     /// Offset of the first damaged frame, and the reason. The digest covers the frames before it.
     pub damaged: Option<(Offset, String)>,
@@ -53,7 +54,7 @@ pub struct LaneDigest {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DigestTotals {
     pub events: u64,
-    /// Total size of the digested frames.
+    /// Total size of the digested frames, in bytes.
     pub bytes: u64,
 }
 
@@ -73,7 +74,7 @@ struct RangeState {
     digest: LaneDigest,
     /// An error that prevents reading the range now, but does not mean that it is damaged.
     error: Option<ReadError>,
-    /// The next frame to read. `rows` buffers the following index rows in reverse order.
+    /// The index row of the next frame to read. `buffered_rows` holds the following rows in reverse order.
     next: Option<IndexedFrame>,
     rows: Vec<IndexedFrame>,
     /// The first offset that has not been looked up in the index.
@@ -93,7 +94,7 @@ impl RangeState {
         }
     }
 
-    /// Moves to the next frame, looking up `count` index rows at a time.
+    /// Moves to the range's next frame, fetching more index rows when the buffer is empty.
     fn advance(&mut self, index: &Index, count: usize) {
         self.next = self.next_row(index, count).unwrap_or_else(|error| {
             self.error = Some(error.into());
@@ -105,7 +106,7 @@ impl RangeState {
         let LaneRange { lane, start, end, .. } = self.range;
         loop {
             while let Some(row) = self.rows.pop() {
-                // The first row may start before the range.
+                // Skip a frame that starts before the range, which the first lookup may return.
                 if row.base_offset >= start {
                     return Ok((row.base_offset < end).then_some(row));
                 }
@@ -163,7 +164,7 @@ impl DigestPass {
         self.next_frames.extend(self.ranges[part].next.map(|row| Reverse((row.location, part))));
     }
 
-    /// Reads and digests the next extent. Returns `false` if none is left.
+    /// Reads and digests the next extent (a run of nearby frames on disk). Returns `false` if none is left.
     pub fn step(&mut self) -> bool {
         let mut rows: Vec<(usize, IndexedFrame)> = Vec::new();
         while let Some(&Reverse((place, part))) = self.next_frames.peek() {
@@ -223,7 +224,8 @@ impl DigestPass {
     }
 }
 
-/// Returns whether the frame at `next` can be read in one extent with the frames from `first` to `last`.
+/// Returns whether the next frame is close enough on disk to be fetched in the same read as the frames collected so
+/// far.
 fn extends_extent(first: FrameLocation, last: FrameLocation, next: FrameLocation) -> bool {
     let end = last.offset + u64::from(last.len);
     next.file == first.file

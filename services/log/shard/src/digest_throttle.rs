@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-/// While the volume is being written, the pause after an extent is this multiple of its read time.
+/// While the volume is being written, the pause after a digest read is this multiple of the read's duration.
 const PAUSE_FACTOR: u32 = 3;
 /// Caps the pause, so that a single disk stall does not suspend digests for long.
 const MAX_PAUSE: Duration = Duration::from_millis(250);
@@ -12,7 +12,7 @@ const WRITE_ACTIVITY_WINDOW: Duration = Duration::from_secs(1);
 /// Computes the pause between digest reads. Shared by all digests of a node.
 #[derive(Default)]
 pub(crate) struct DigestThrottle {
-    /// The end of the volume at the last check.
+    /// The volume's write position (file number and byte offset) at the last check.
     volume_end: Option<(u64, u64)>,
     last_write: Option<Instant>,
 }

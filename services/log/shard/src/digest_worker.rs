@@ -46,7 +46,7 @@ impl Reader {
         result_rx.await.ok()
     }
 
-    /// Digests `ranges` while `is_awaited` holds. Returns `None` if cancelled.
+    /// Digests `ranges`, and stops with `None` as soon as `is_awaited` returns false.
     fn digest_while(
         &self,
         ranges: &[LaneRange],
@@ -75,8 +75,8 @@ impl Reader {
         Some(digests)
     }
 
-    /// Reads one extent, then pauses while holding the lock, so that concurrent digests load the disk no more than one
-    /// does.
+    /// Runs one disk read of the pass, then pauses while holding the throttle's lock, so that concurrent digests load
+    /// the disk no more than one does.
     fn throttled_step(&self, pass: &mut DigestPass, priority: DigestPriority) -> bool {
         let mut throttle = self.digest_throttle().lock();
         let start = Instant::now();

@@ -18,7 +18,8 @@ const MIN_HEADROOM_FILES: u64 = 4;
 const MAX_HEADROOM_DIVISOR: u64 = 4;
 /// A file is not worth compacting if less than 1/N of its frame bytes are dead.
 const MIN_DEAD_DIVISOR: u64 = 20;
-/// A lane loses 1/N of a file at a time. Then the lane with the oldest events is chosen again.
+/// Early deletion removes 1/N of a volume file's size from a lane at a time, and then picks the lane with the oldest
+/// events again.
 const CHUNKS_PER_FILE: u64 = 64;
 /// Maximum number of frames deleted from a lane at a time.
 const MAX_CHUNK_FRAMES: usize = 1024;
@@ -45,7 +46,7 @@ pub struct EarlyDrop {
     pub oldest: Timestamp,
     /// The time at which the bus received the last event.
     pub newest: Timestamp,
-    /// Size of the deleted events.
+    /// Total size of the deleted events, in bytes.
     pub bytes: u64,
 }
 
@@ -66,7 +67,8 @@ pub(crate) struct DiskPressure {
     written_bytes: Option<u64>,
     /// Bytes retained by all lanes.
     live_bytes: u64,
-    /// Estimated frame bytes in one file. The rest is round padding, which dominates if events arrive one at a time.
+    /// Estimated frame bytes in one volume file. The rest of the file is padding of write rounds, which dominates if
+    /// events arrive one at a time.
     frame_bytes_per_file: u64,
     /// Whether the last pass could not delete enough events early.
     is_stuck: bool,
@@ -110,13 +112,13 @@ impl DiskPressure {
         bytes >= self.frame_bytes_per_file / divisor
     }
 
-    /// Returns the space freed by compacting a file with `dead` dead bytes, or 0 if that is not worthwhile.
+    /// Returns the space freed by compacting a file with `dead_bytes` of dead data, or 0 if that is not worthwhile.
     pub fn reclaimable_bytes(&self, dead: u64) -> u64 {
         let live = self.frame_bytes_per_file.saturating_sub(dead);
         if self.is_dead_fraction(dead, MIN_DEAD_DIVISOR) { self.writer.file_bytes() - live } else { 0 }
     }
 
-    /// Deletes the oldest events until compaction can cover `shortfall`, if the policy allows it.
+    /// Deletes the oldest events until compaction can free `shortfall_bytes`, if the policy allows it.
     pub fn drop_oldest(
         &mut self,
         shortfall: u64,
@@ -125,7 +127,8 @@ impl DiskPressure {
     ) -> Result<Vec<EarlyDrop>, IndexError> {
         let (mut dropped, mut bytes, mut events) = (Vec::new(), 0, 0);
         let DiskFullPolicy::DropOldest(mirrored_through) = self.policy.clone() else { return Ok(dropped) };
-        // Count the space that is about to be reclaimed, or too much would be deleted. The active file frees none.
+        // Subtract the space that compaction is about to reclaim, so that no more events are deleted than necessary.
+        // The active file is excluded because it frees none.
         let (last, _) = self.reader.volume().end();
         let dead_files =
             self.reader.index().dead_bytes_by_file().into_iter().filter(|(file, _)| *file != last);
@@ -145,7 +148,7 @@ impl DiskPressure {
         {
             let mirrored = mirrored_through(shard).unwrap_or(Seq(u64::MAX));
             let Some((before, last)) = self.next_chunk(lane, start, mirrored)? else { continue };
-            // A damaged frame is deleted too.
+            // Use the current time if the frame's header is unreadable, because a damaged frame is deleted too.
             let newest =
                 self.reader.header(shard, last).ok().flatten().map_or(now, |header| header.hlc.time());
             let trimmed = drop_before(&self.reader, lane, before, now)?;
@@ -180,7 +183,8 @@ impl DiskPressure {
         Ok(dropped)
     }
 
-    /// Returns the lanes that may lose events, oldest first. Empty if they are too small to free any space.
+    /// Returns the lanes of streams with a retention limit, oldest events first. Empty if together they are too small
+    /// to free any space.
     fn lanes_with_retention(&self, oldest: &mut OldestEventCache) -> Result<OldestFirst, IndexError> {
         let (mut lanes, mut live_bytes) = (OldestFirst::new(), 0);
         for (lane, state) in self.reader.index().all_lanes()? {

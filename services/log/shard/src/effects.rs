@@ -20,7 +20,8 @@ pub fn frame_effects(frame: &Frame, location: FrameLocation) -> FrameEffects {
     if header.kind != FrameKind::Events {
         return base_effects;
     }
-    // Stored batches were validated. A batch that cannot be parsed still occupies its offsets.
+    // Stored batches were validated, so parsing should not fail. If it does, index the frame without producer data,
+    // because it still occupies its offsets.
     let Ok(view) = BatchView::new(&frame.payload) else { return base_effects };
     let producer =
         Sequence::new(view.base_sequence()).filter(|_| view.producer_id().is_some()).map(|first| {

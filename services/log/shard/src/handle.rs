@@ -44,8 +44,8 @@ pub struct ShardHandle {
 }
 
 impl ShardHandle {
-    /// Publishes a batch and waits until it is committed. Dropping the future does not cancel the publish. The task
-    /// assigns `request`.
+    /// Publishes a batch and waits until it is committed. Dropping the future does not cancel the publish. The shard's
+    /// task overwrites `publish.request` with its own ID.
     ///
     /// # Errors
     /// [`PublishError`].
@@ -140,7 +140,8 @@ impl ShardHandle {
         self.requests.send(Request::Connected(node)).await.is_ok()
     }
 
-    /// Returns the flushed mark of a follower. `None` if `node` is not a follower, or this node is not the leader.
+    /// Returns the seq up to which a follower has synced the log. `None` if `node` is not a follower, or this node is
+    /// not the leader.
     pub async fn flushed_by(&self, node: NodeId) -> Option<Seq> {
         let (reply, response) = oneshot::channel();
         self.requests.send(Request::FlushedBy(node, reply)).await.ok()?;

@@ -30,8 +30,8 @@ use crate::{
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum interval between checks of whether the index needs a flush.
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The index is flushed after this many new volume files, plus those started during the flush. Crash recovery rereads
-/// these files, and a time limit alone would allow gigabytes.
+/// The index is flushed once this many new volume files have been written. A time limit alone is not enough, because
+/// crash recovery rereads those files and they could total gigabytes.
 const FILES_PER_FLUSH: usize = 8;
 
 /// Configuration of a [`ShardHost`].
@@ -59,7 +59,7 @@ pub struct HostConfig {
 pub struct VolumeUsage {
     /// Total size of the volume's files.
     pub bytes: u64,
-    /// The part of `bytes` that is no longer needed.
+    /// The part of the volume's size that is deleted data awaiting compaction, in bytes.
     pub dead_bytes: u64,
     /// Bytes written since startup.
     pub written_bytes: u64,
@@ -103,10 +103,11 @@ pub struct ShardHost {
     shards: Mutex<HashMap<ShardId, ShardHandle>>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
     promises: BTreeMap<ShardId, LeaderEpoch>,
-    /// Whether the volume has a damaged area with unknown contents. A shard with no recovered data may have been stored
-    /// there.
+    /// Whether the volume has a damaged area with unknown contents. If so, even a shard with no recovered data may have
+    /// lost frames there.
     has_hidden_damage: bool,
-    /// Set while `shards` is locked. Without it, a shard requested after closing would be opened as an empty one.
+    /// Whether the host is closed, so that a shard requested afterwards is not reopened as an empty one. Changed only
+    /// while `shards` is locked.
     closed: AtomicBool,
     cleanup_trigger: tokio::sync::Notify,
 }
@@ -226,8 +227,8 @@ impl ShardHost {
                 }
             };
             if frame.header.kind == FrameKind::Checkpoint {
-                // A checkpoint is installed only after all earlier frames are applied, so they can safely be applied
-                // again.
+                // Apply the earlier frames first. This is safe because a checkpoint is written only after all of them
+                // were applied.
                 let before: Vec<FrameEffects> = unapplied.drain(..).map(|frame| frame.effects).collect();
                 index.apply(shard, &before)?;
                 let run = DroppedRun::from_checkpoint(&frame)
@@ -399,8 +400,8 @@ impl ShardHost {
         let (mut last_applied, mut last_flush, mut pending_after_flush) = (Seq::ZERO.0, Instant::now(), 0);
         loop {
             ticks.tick().await;
-            // Files still pending after a flush have frames that are not applied yet, or never will be. They must not
-            // trigger the next flush.
+            // Count only files added since the last flush. The files that it left pending have unapplied frames, and
+            // would otherwise trigger flushes continuously.
             let pending = replay_points.pending_count();
             pending_after_flush = pending.min(pending_after_flush);
             if last_flush.elapsed() < flush_interval && pending < pending_after_flush + FILES_PER_FLUSH {
@@ -469,14 +470,14 @@ impl ShardHost {
         self.flush_index().await;
         let start = Instant::now();
         for file in due {
-            // Do not delay the next scan. The remaining files will still be due then.
+            // Stop compacting when the next retention scan is due. The remaining files are compacted in a later pass.
             if start.elapsed() > config.interval {
                 break;
             }
             match run_blocking(cleaner, move |cleaner| cleaner.compact(file)).await {
                 Ok(compacted) => on_report(compacted),
                 Err(error @ CompactionError::Index(_)) => return Err(error),
-                // Continue with the other files.
+                // A failure in one file does not stop the compaction of the others.
                 Err(error) => tracing::warn!(file, %error, "failed to reclaim space in a volume file"),
             }
         }
@@ -515,7 +516,8 @@ impl ShardHost {
             shards.clear();
         }
         let tasks = std::mem::take(&mut *self.tasks.lock());
-        // A handle that is still in use keeps its task alive. That is harmless, because the process is exiting.
+        // Wait only briefly, because a `ShardHandle` that is still in use keeps its task alive. That is harmless when
+        // the process is exiting.
         let all = futures::future::join_all(tasks);
         if tokio::time::timeout(CLOSE_TIMEOUT, all).await.is_err() {
             tracing::debug!("some shard tasks are still in use");

@@ -13,8 +13,7 @@ pub(crate) fn local_quorum_seq(appended: Seq, flushed: Seq) -> Seq {
     if mutant::is(Mutant::AckBeforeFlush) { appended } else { flushed }
 }
 
-/// A leader commits no frame of an earlier epoch until a majority has flushed `first`, the first frame of its own
-/// epoch.
+/// A leader commits no frame of an earlier epoch until a majority has flushed the first frame of its own epoch.
 pub(crate) fn may_commit(majority_flushed: Seq, first: Seq) -> bool {
     majority_flushed >= first || mutant::is(Mutant::OldEpochCounts)
 }
@@ -29,7 +28,7 @@ pub(crate) fn may_keep_frame(matches_leader: bool) -> bool {
     matches_leader || mutant::is(Mutant::NoTruncation)
 }
 
-/// A duplicate is acknowledged once its original has committed.
+/// A retried batch is acknowledged only once the original batch has committed.
 pub(crate) fn may_acknowledge_duplicate(original: Seq, committed: Seq) -> bool {
     original <= committed || mutant::is(Mutant::DuplicateEarly)
 }

@@ -24,9 +24,9 @@ pub struct Publish {
     pub partition: Partition,
     /// A RecordBatch v2 that passed `meridian_batch::validate`.
     pub batch: Bytes,
-    /// Number of events in the batch, as validated.
+    /// Number of events in the batch.
     pub events: u32,
-    /// The batch's idempotent producer, as validated.
+    /// The idempotent producer named in the batch's header, if any.
     pub producer: Option<Producer>,
     /// How the partition was derived from the event keys. `None` if it was not chosen by key.
     pub partitioning: Option<KeyPartitioning>,
@@ -51,37 +51,38 @@ pub struct KeyPartitioning {
     pub assumed_partitions: u32,
     /// The stream's current partition count.
     pub current_partitions: u32,
-    /// Whether the producer's earlier batches are in the keys' previous partition. If so, an unknown producer may
-    /// continue its sequence in this one.
+    /// Whether the batch's event keys moved here from another partition. If so, a producer that is new to this
+    /// partition may continue its old sequence.
     pub continues_sequence: bool,
 }
 
 impl KeyPartitioning {
-    /// Describes a choice that was made with the stream's current partition count.
+    /// Describes a partition that was chosen with the stream's current partition count.
     pub const fn new(partitions: u32) -> Self {
         Self { assumed_partitions: partitions, current_partitions: partitions, continues_sequence: false }
     }
 
-    /// Returns whether partitions were added since the choice, so that the keys may now map elsewhere.
+    /// Returns whether partitions were added after the client chose this one, so that the event keys may now map
+    /// elsewhere.
     pub const fn is_outdated(&self) -> bool {
         self.assumed_partitions < self.current_partitions
     }
 }
 
-/// An election that placement has committed.
+/// The result of a shard leader election, as committed by the region's placement group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Election {
     /// The new leader's epoch, which is higher than any earlier one.
     pub epoch: LeaderEpoch,
     /// The elected node.
     pub leader: NodeId,
-    /// The boot of the elected process. No other boot of that node may lead in this epoch.
+    /// The leader's start count when it was elected. If the node restarts, it may not lead in this epoch.
     pub boot: Boot,
     /// The replica set for this epoch.
     pub set: ReplicaSet,
 }
 
-/// An event that drives a replica.
+/// An input to the replica's state machine.
 #[derive(Clone, Debug)]
 pub enum Input {
     /// Placement has started an election. The replica promises not to act in a lower epoch, and reports its log end.
@@ -89,7 +90,7 @@ pub enum Input {
         /// The epoch of the election.
         epoch: LeaderEpoch,
     },
-    /// The promise for this epoch is synced to the volume.
+    /// The replica's promise not to act below this epoch is now synced to the volume.
     Promised { epoch: LeaderEpoch },
     /// The latest epoch that placement has started for this shard, queried since this process started.
     ///
@@ -100,13 +101,13 @@ pub enum Input {
         /// Whether the shard has never had a leader, so that no frame was ever written.
         never_led: bool,
     },
-    /// The record that clears the doubt is synced to the volume.
+    /// The volume has synced the record that the log is no longer in doubt (possibly missing frames).
     DoubtCleared,
     /// The volume records that the log was applied up to this seq.
     RecoveredAppliedMark(Seq),
     /// Placement has elected a leader, so the replica leads or follows.
     Elected(Election),
-    /// The replica set has settled without this node, so its unapplied frames no longer count.
+    /// This node has been removed from the shard's replica set, so its uncommitted frames can be discarded.
     Removed {
         /// The latest epoch that placement has started.
         epoch: LeaderEpoch,
@@ -115,7 +116,7 @@ pub enum Input {
     Connected,
     /// A message from another replica of the shard.
     PeerMessage {
-        /// The sender.
+        /// The node that sent the message.
         node: NodeId,
         message: Message,
         /// The result of the lookup that [`Replica::required_lookup`] requested.
@@ -131,15 +132,15 @@ pub enum Input {
     Read { request: RequestId },
     /// A frame that the origin committed, from a mirror link.
     Mirror {
-        /// The mirror's epoch when the link requested the frame. Frames sent in an earlier epoch may not have been
-        /// appended.
+        /// The mirror leader's epoch when the link requested the frame. Frames requested in an earlier epoch are
+        /// ignored, because those before them may not have been appended.
         epoch: LeaderEpoch,
         frame: Frame,
     },
     /// This node's volume has synced this frame, and all before it.
     Flushed {
         seq: Seq,
-        /// The frame's chain hash. It detects that another frame has since replaced this one.
+        /// The frame's chain hash, used to ignore the report if the frame has since been truncated and replaced.
         chain: Chain,
     },
     /// The index has applied all frames up to this seq.
@@ -233,7 +234,7 @@ pub enum ReplicationError {
     },
 }
 
-/// A replica's response to a fence.
+/// A replica's response to a fence: an election's request to stop acting in lower epochs and report its log end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FenceResponse {
     /// The promise is synced, and so is the log up to `end`.
@@ -242,13 +243,13 @@ pub enum FenceResponse {
         epoch: LeaderEpoch,
         /// The end of the log. For a damaged log, the end of the part that is known to be intact.
         end: LogEnd,
-        /// Damage may hide frames from this seq on. The replica cannot lead, and does not count as lacking those
-        /// frames.
+        /// The first seq that damage may have destroyed, if any. Such a replica cannot lead, and the election must not
+        /// assume that it never had those frames.
         doubt_from: Option<Seq>,
     },
     /// The replica has already promised a higher epoch, or has acted in this one.
     Rejected {
-        /// The epoch of the fence.
+        /// The epoch that the rejected fence request asked for.
         epoch: LeaderEpoch,
         /// The replica's highest promised epoch.
         promised: LeaderEpoch,
@@ -265,12 +266,12 @@ pub enum Effect {
         /// The last frame to keep. It counts as synced once the truncation is.
         after: LogPoint,
     },
-    /// Queue this promise for the volume, and send [`Input::Promised`] once it is synced.
+    /// Write the promise not to act in lower epochs to the volume, and send [`Input::Promised`] once it is synced.
     Promise(Promise),
-    /// Queue a record that the log may lack frames that it reported as flushed. If `from` is `None`, the record clears
-    /// the doubt: send [`Input::DoubtCleared`] once it is synced.
+    /// Write to the volume that the log is in doubt: it may lack frames that it reported as flushed. If `from` is
+    /// `None`, clear the doubt instead, and send [`Input::DoubtCleared`] once that is synced.
     WriteDoubt {
-        /// The first seq in doubt.
+        /// The first seq that may be missing, or `None` to clear the doubt.
         from: Option<Seq>,
     },
     /// Respond to the pending fence requests.
@@ -292,7 +293,7 @@ pub enum Effect {
         /// The last frame that the follower has.
         after: Seq,
     },
-    /// Stop all feeds, because this node no longer leads.
+    /// Stop streaming frames to all followers, because this node no longer leads.
     StopFeeding,
     /// Acknowledge a committed publish.
     Ack { request: RequestId, ack: Ack },
@@ -301,7 +302,7 @@ pub enum Effect {
     /// Respond to a read. Every publish acknowledged before the read arrived is at or below `committed`.
     ReadConfirmed {
         request: RequestId,
-        /// The committed mark.
+        /// The seq of the last committed frame.
         committed: Seq,
     },
     /// Mark the link that feeds this replica as faulted, raise the alarm, and stop appending.

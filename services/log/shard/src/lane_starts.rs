@@ -40,7 +40,7 @@ impl OldestEventCache {
     }
 }
 
-/// Deletes the whole frames of a lane that end at or before the offset `before`.
+/// Deletes the whole frames of a lane that end at or before `new_start`.
 pub(crate) fn drop_before(
     reader: &Reader,
     lane: Lane,

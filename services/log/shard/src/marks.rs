@@ -4,12 +4,13 @@ use meridian_types::Seq;
 
 use crate::invariants;
 
-/// The marks of a replica. *trimmed* and *checkpointed* belong to the index and are checked there.
+/// How far a replica's log has been appended, flushed, committed and applied. The trimmed and checkpointed marks are
+/// kept by the index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Marks {
     /// The last frame handed to the volume.
     pub appended: Seq,
-    /// The last frame on stable storage here.
+    /// The last frame that is synced to this node's disk.
     pub flushed: Seq,
     /// The last frame on stable storage at a majority. It advances only once a majority has a frame of the leader's
     /// epoch.

@@ -30,7 +30,8 @@ impl LogPoint {
 /// A message between two replicas of a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Message {
-    /// From the leader: announces its leadership. Probes that arrived before it became leader were not answered.
+    /// From the leader: announces its leadership, so that followers resend the probes that it ignored before it was
+    /// elected.
     NewLeader { epoch: LeaderEpoch },
     /// From a follower: asks whether the leader has `point`. The first probe is for the follower's log end.
     Probe {
@@ -39,8 +40,8 @@ pub enum Message {
         /// Matches the response to the probe. A response to an earlier probe must not cause a truncation.
         attempt: u32,
         point: LogPoint,
-        /// Whether damage may have destroyed frames that the follower reported as flushed. If so, its earlier reports
-        /// are void.
+        /// Whether damage may have destroyed frames that the follower reported as flushed. If so, the leader must
+        /// discard the follower's earlier flush reports.
         in_doubt: bool,
         /// Whether `point` is known to be committed or to come from this leader. If so, a leader that has since dropped
         /// the frame need not compare it.
@@ -49,7 +50,7 @@ pub enum Message {
     /// From the leader: it does not have the probed point. A common point may exist at or below `leader_point`.
     Mismatch {
         epoch: LeaderEpoch,
-        /// The attempt number of the probe.
+        /// The attempt number of the `Probe` that this message answers.
         attempt: u32,
         /// The leader's newest frame whose seq and epoch do not exceed those of the probe.
         leader_point: LogPoint,
@@ -58,7 +59,7 @@ pub enum Message {
     /// that follow.
     Match {
         epoch: LeaderEpoch,
-        /// The attempt number of the probe.
+        /// The attempt number of the `Probe` that this message answers.
         attempt: u32,
         /// The last point that both logs have.
         point: LogPoint,
@@ -82,7 +83,7 @@ pub enum Message {
     /// From a follower: how much of the common log it has on stable storage.
     Flushed {
         epoch: LeaderEpoch,
-        /// The version of the replica set that the report counts for.
+        /// The replica set version known to the follower. The leader ignores reports for other versions.
         set: SetVersion,
         /// The last flushed frame that is known to match the leader's log.
         seq: Seq,
@@ -90,13 +91,13 @@ pub enum Message {
     /// From the leader: asks followers to confirm that it still leads.
     Confirm {
         epoch: LeaderEpoch,
-        /// The number of the confirmation round.
+        /// A counter that matches `Confirmed` responses to this leadership check.
         round: u64,
     },
-    /// From a follower: it has not promised a higher epoch.
+    /// From a follower: confirms that the recipient still leads, because the follower has not promised a higher epoch.
     Confirmed {
         epoch: LeaderEpoch,
-        /// The confirmation round that this message answers.
+        /// The counter from the `Confirm` message that this message answers.
         round: u64,
     },
     /// From any replica: it has promised a higher epoch, so the recipient's epoch is over.

@@ -13,7 +13,8 @@ pub struct OpenPlan {
     pub damaged: SeqRanges,
     /// The first seq from which frames may be missing or stale. See [`crate::Replica::set_doubt`].
     pub doubt_from: Option<Seq>,
-    /// Whether damage may hide a promise. See [`crate::Replica::set_promise_maybe_lost`].
+    /// Whether damage may have destroyed the record of an election promise. See
+    /// [`crate::Replica::set_promise_maybe_lost`].
     pub promise_maybe_lost: bool,
     /// The frames in the volume above the applied mark, in order.
     pub replay: Vec<(Seq, FrameLocation)>,
@@ -71,7 +72,7 @@ impl OpenPlan {
         for range in &recovered.missing {
             self.damaged.insert(*range.start()..=applied.min(*range.end()));
         }
-        // Above the applied mark, nothing after a hole may be applied.
+        // Frames after a gap above the applied mark must not be applied, so put the log in doubt from the gap.
         if let Some(range) = recovered.missing.iter().find(|range| *range.end() > applied) {
             let from = (*range.start()).max(applied.next());
             self.add_doubt(from, "the volume is damaged: frames of this shard are missing");
@@ -104,9 +105,9 @@ impl OpenPlan {
             );
         }
         if is_past {
-            // Frames above the mark can no longer be proven committed, so none of them may reach another region
-            // (invariant 4). Those that already did are mirrored back from there. The index's mark may lag behind the
-            // one in the volume.
+            // Discard the frames above the applied mark, because they can no longer be proven committed and so must
+            // not reach another region (invariant 4). Any that already did are mirrored back. Use the higher of the
+            // volume's and the index's marks, because the index may lag.
             let known_applied = recovered.applied.max(applied);
             self.replay =
                 recovered.frames.iter().copied().take_while(|(seq, _)| *seq <= known_applied).collect();

@@ -7,7 +7,7 @@ use crate::Message;
 /// Sends a replica's messages to other replicas. No method blocks: a message that cannot be sent now is lost, and the
 /// follower probes again once it reaches its leader.
 pub trait Peers: Send + Sync + 'static {
-    /// Sends one message.
+    /// Sends one message to another replica of the shard, without waiting.
     fn send(&self, shard: ShardId, to: NodeId, message: Message);
 
     /// Streams the committed mark and the frames after `after` to a node, until `epoch` ends. Replaces any earlier feed

@@ -13,12 +13,12 @@ pub enum PublishError {
     /// The batch was rejected and was not assigned an offset.
     #[error(transparent)]
     Rejected(#[from] Rejection),
-    /// The node is stopping. The batch may or may not be stored, and a retry finds out which.
+    /// The node is stopping. The batch may or may not have been stored.
     #[error("the node is stopping")]
     Stopped,
 }
 
-/// Number of completed slots, beyond one for each pending request, that triggers a clean-up.
+/// Completed slots are removed once they outnumber the pending requests by more than this.
 const MAX_COMPLETED_SLOTS: usize = 1024;
 
 /// Receives the result of a publish. If it is dropped without a result, the node is stopping.

@@ -4,10 +4,10 @@ use meridian_types::{Boot, LeaderEpoch, LogEnd, NodeId, SetVersion, ShardId};
 
 use crate::{Election, ReplicaSet};
 
-/// The source of elections that a shard consults when it starts.
+/// Decides whether a starting shard elects itself or waits for the region's placement group.
 pub trait Placement: Send + Sync + 'static {
-    /// Returns an election that the shard starts by itself, in an epoch above everything that it has promised or
-    /// written. `None` means that it waits for an external fence.
+    /// Returns a self-election in an epoch above everything that the shard has promised or written, or `None` to wait
+    /// for the placement group.
     ///
     /// A restarted process must call this again, because an election from an earlier boot is not valid for it.
     fn start_election(&self, shard: ShardId, promised: LeaderEpoch, end: LogEnd) -> Option<Election>;

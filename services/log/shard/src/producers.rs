@@ -27,7 +27,7 @@ pub enum SequenceCheck {
     OutOfSequence(i32),
 }
 
-/// An LRU cache of producer state that covers every appended frame.
+/// An LRU cache of idempotent producers' recent batches, including those not yet applied to the index.
 ///
 /// A producer is loaded from the index on first use ([`ProducerCache::load`]), so memory is bounded and eviction loses
 /// nothing.
@@ -42,7 +42,7 @@ pub struct ProducerCache {
 /// The cached state of one producer.
 #[derive(Debug, Default)]
 struct CachedProducer {
-    /// The value of [`ProducerCache::clock`] at the last use.
+    /// The value of the cache's `use_counter` when this producer was last used.
     last_used: u64,
     state: Option<ProducerState>,
     /// The producer's state in the newest earlier incarnation that knows it. A restored region continues from there.
@@ -87,8 +87,7 @@ impl ProducerCache {
         }
     }
 
-    /// Evicts occasionally, before a producer is loaded. Otherwise producers whose batches are all rejected, and so
-    /// never applied, would accumulate.
+    /// Runs eviction once every few loads, so that producers whose batches are all rejected do not accumulate.
     pub fn evict_periodically(&mut self, applied: Seq) {
         self.loads_since_eviction += 1;
         // Eviction scans all entries, so do not run it on every load.

@@ -33,7 +33,7 @@ pub struct Progress {
     pub hlc: Hlc,
     /// Totals over the applied frames.
     pub totals: Totals,
-    /// The highest epoch that this replica has promised.
+    /// The highest epoch that this replica has promised, in an election, not to act below.
     pub promised: LeaderEpoch,
     /// The epoch in which this node leads. `None` if it is not the leader.
     pub leader_epoch: Option<LeaderEpoch>,
@@ -48,7 +48,8 @@ pub struct Progress {
     pub caught_up: bool,
     /// Whether the end of the log may be lost on this node. It cannot lead until it has caught up with a leader.
     pub damaged: bool,
-    /// Whether the replica must learn the latest epoch from placement before it can follow.
+    /// Whether the replica may have lost an election promise, and so must learn the latest epoch from placement before
+    /// it can follow a leader.
     pub awaits_latest_epoch: bool,
     /// The reason why the replica accepts no more frames.
     pub fault: Option<ReplicationError>,

@@ -21,9 +21,10 @@ use crate::{LogPoint, Quarantine, RetentionHolds, Tail};
 
 /// Maximum number of index rows read at a time.
 const MAX_LOOKUP_ROWS: usize = 1024;
-/// Number of rows in the first lookup. A read of large frames needs no more.
+/// Number of index rows fetched in a read's first lookup. It is small because a few large frames already fill a read.
 const INITIAL_LOOKUP_ROWS: usize = 32;
-/// A whole window is read only if the shard's frames make up at least 1/N of the bytes that they span.
+/// An aligned span of a volume file is read whole only if the shard's frames make up at least 1/N of the bytes that
+/// they cover.
 const MIN_DENSITY_DIVISOR: u64 = 32;
 
 /// An error from reading stored data.
@@ -64,8 +65,8 @@ pub struct LaneFrames {
     pub end: Offset,
 }
 
-/// An aligned span of a volume file. Shards that are read in turn advance through the windows together, so each window
-/// is read once.
+/// An aligned span of a volume file that is read from disk in one piece. It contains frames of several shards, so their
+/// readers can share one disk read.
 struct ReadWindow {
     file: u64,
     number: u64,
@@ -78,7 +79,8 @@ impl ReadWindow {
     }
 }
 
-/// Returns the window of the first frame, if the shard's frames are dense enough in it.
+/// Returns the aligned file span that contains the first frame, if the shard has enough frames there to justify reading
+/// it whole.
 fn dense_window(places: &[(ShardId, Seq, FrameLocation)], span_bytes: u64) -> Option<ReadWindow> {
     let (_, _, first) = places.first()?;
     let window = ReadWindow { file: first.file, number: first.offset / span_bytes, span_bytes };
@@ -104,7 +106,7 @@ impl Reader {
         &self.quarantine
     }
 
-    /// Returns the holds that retain expired events for other regions and late readers.
+    /// Returns the tracker of expired events that are kept for other regions and late readers.
     pub fn holds(&self) -> &RetentionHolds {
         &self.holds
     }
@@ -136,7 +138,7 @@ impl Reader {
         }
     }
 
-    /// Returns the rows stored in a shard's log whose keys start with `prefix`.
+    /// Returns up to `limit` of a shard's state rows (such as consumer group state) whose keys start with `prefix`.
     ///
     /// # Errors
     /// Fails if the index cannot be read.
@@ -178,7 +180,7 @@ impl Reader {
         self.read_up_to(next_rows, max_bytes, |places| dense_window(places, span_bytes))
     }
 
-    /// Prefetches the data after the most recently read window.
+    /// Prefetches the part of the volume that follows the most recent read.
     pub fn read_ahead(&self) {
         self.volume.read_ahead();
     }
@@ -202,8 +204,8 @@ impl Reader {
         Ok(frames)
     }
 
-    /// Like [`Reader::log`], but from memory only. Returns `None` if the frames are not cached, and an empty list if
-    /// the log ends before `from`.
+    /// Like [`Reader::log_frames`], but from memory only. Returns `None` if the frames are not cached, and an empty
+    /// list if the log ends before `from`.
     pub fn log_cached(&self, shard: ShardId, from: Seq, max_bytes: usize) -> Option<Vec<Frame>> {
         let tail = self.tail(shard)?;
         let Some(unapplied) = tail.unapplied(from, max_bytes) else {
@@ -222,7 +224,8 @@ impl Reader {
     /// # Errors
     /// [`ReadError`] if a frame header cannot be read during the search.
     pub fn newest_point(&self, shard: ShardId, seq: Seq, epoch: LogEpoch) -> Result<LogPoint, ReadError> {
-        // Epochs never decrease in a log, so use binary search. Only the last frame of a dropped run is known.
+        // Use binary search, because epochs never decrease in a log. Where a checkpoint replaces deleted frames, only
+        // the last of them can be a result.
         let (mut low, mut high) = (LogPoint::START, seq.0);
         while low.seq.0 < high {
             let middle = Seq(low.seq.0 + (high - low.seq.0).div_ceil(2));
@@ -303,7 +306,7 @@ impl Reader {
         if seq == Seq::ZERO {
             return Ok(Some(Chain::GENESIS));
         }
-        // Only the last frame of a dropped run has a known chain hash.
+        // Where a checkpoint replaces deleted frames, only the last of them has a known chain hash.
         Ok(self.header(shard, seq)?.filter(|header| header.last_seq() == seq).map(|header| header.chain))
     }
 
@@ -341,8 +344,8 @@ impl Reader {
         self.tail(shard)?.lanes_after(seq)
     }
 
-    /// Reads the frames that `next_rows` lists, up to `max_bytes`. If `choose_window` returns a window, stops at its
-    /// end.
+    /// Reads the frames that `next_rows` lists, up to `max_bytes`. If `choose_window` returns a file span to read in
+    /// one piece, stops at the end of that span.
     fn read_up_to(
         &self,
         mut next_rows: impl FnMut(usize) -> Result<Vec<(ShardId, Seq, FrameLocation)>, IndexError>,

@@ -25,7 +25,7 @@ pub struct DamagedRange {
     pub last: Seq,
     /// The chain hash of the frame before the range.
     pub chain_before: Chain,
-    /// The evidence that verifies the chain hash at the end of the range.
+    /// The known chain hash, or next frame, against which the last replacement frame is verified.
     end_anchor: EndAnchor,
 }
 
@@ -105,7 +105,8 @@ impl RepairVerifier {
             return Err(RepairError::ChainMismatch(received));
         }
         (self.chain, self.next) = (header.chain, received.next());
-        // Frames beyond the size limit are only verified now. They are fetched again after this part is stored.
+        // Buffer frames only up to `MAX_REPAIR_BYTES`. Later ones are just verified, and are fetched again once the
+        // buffered ones are stored.
         if self.buffered.is_empty() || self.bytes + frame.encoded_len() <= MAX_REPAIR_BYTES {
             let is_gapless = self.buffered.last().is_none_or(|last| last.header.seq.next() == received);
             if is_gapless {
@@ -195,7 +196,7 @@ impl Reader {
     /// Fails if the index cannot be updated.
     pub fn relocate(&self, shard: ShardId, moved: &[(Seq, FrameLocation)]) -> Result<(), IndexError> {
         for &(seq, place) in moved {
-            // A frame that is not in the index has been dropped since.
+            // Skip a frame that the index already has at this location, or that has since been deleted.
             let Some(indexed_place) =
                 self.index().location(shard, seq)?.filter(|indexed_place| *indexed_place != place)
             else {
@@ -222,10 +223,10 @@ impl Reader {
         Ok(run.is_some_and(|(_, last, _)| header.kind != FrameKind::Checkpoint || last > header.last_seq()))
     }
 
-    /// Applies a checkpoint from the volume to the index. `from` is the previous location of its first frame.
+    /// Applies a checkpoint from the volume to the index. `old_location` is where its first frame was stored before.
     ///
-    /// Otherwise its frames would later be dropped as part of a different run, and an index cannot be rebuilt from
-    /// overlapping checkpoints.
+    /// Without this, its frames would later be dropped again under a different checkpoint, and an index cannot be
+    /// rebuilt from overlapping checkpoints.
     fn replay_checkpoint(
         &self,
         shard: ShardId,
@@ -264,7 +265,7 @@ impl Reader {
         Ok(self.record_repaired(&verified, places)?)
     }
 
-    /// Records in the index that the verified frames are synced at `places`. Returns the number of frames.
+    /// Records in the index that the verified frames are synced at `locations`. Returns the number of frames.
     ///
     /// # Errors
     /// Fails if the index cannot be updated.

@@ -7,7 +7,8 @@ use meridian_types::{NodeId, Seq, SetVersion};
 /// The nodes that replicate a shard in its hosting region.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaSet {
-    /// Increases with each change. Flush reports carry the version, so that reports for another set are ignored.
+    /// The set's version, which increases with each membership change. Flush reports carry it, so that reports for
+    /// another set are ignored.
     pub version: SetVersion,
     /// The members, including the leader.
     pub members: Vec<NodeId>,
@@ -17,8 +18,8 @@ pub struct ReplicaSet {
 #[derive(Clone, Debug)]
 pub(crate) struct QuorumTracker {
     set: ReplicaSet,
-    /// The last flushed frame that matches the leader's log, for each member and learner. A node that was not matched
-    /// in this epoch has no entry (fault 32).
+    /// The last flushed frame that matches the leader's log, for each member and learner. A node whose log was not
+    /// matched in this epoch has no entry.
     flushed: BTreeMap<NodeId, Seq>,
 }
 
@@ -64,8 +65,7 @@ impl QuorumTracker {
     pub fn majority_value<T: Ord + Copy>(&self, value: impl Fn(NodeId) -> T) -> T {
         let mut values: Vec<T> = self.set.members.iter().map(|&node| value(node)).collect();
         values.sort_unstable();
-        // In ascending order, k+1 of 2k+1 values are at least the one at index k, and k+1 of 2k values are at least
-        // the one at index k-1.
+        // The lower median is the highest value that more than half of the members have reached.
         values[(values.len() - 1) / 2]
     }
 }

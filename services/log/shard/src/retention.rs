@@ -107,7 +107,7 @@ fn start_by_age(
     while low < high {
         // Check the oldest frame first, because it has usually not expired.
         let middle = if low == start { low } else { Offset(low.0 + (high.0 - low.0) / 2) };
-        // An offset that the mirror's source had dropped resolves to the next frame, or to none.
+        // If a mirror never received this offset, the lookup returns the next stored frame, or none.
         let Some(frame) = reader.index().read_lane(lane, middle, 1)?.pop() else {
             high = middle;
             continue;

@@ -11,7 +11,8 @@ use meridian_types::Timestamp;
 
 /// How far the clock may run ahead of elapsed time, and also how long it is distrusted after a larger jump.
 const MAX_CLOCK_JUMP: Duration = Duration::from_secs(24 * 3600);
-/// Index key of the distrust duration. The time itself is stored under the empty key.
+/// The index key that stores how long the system clock has been distrusted. The last retention time is stored under the
+/// empty key.
 const DISTRUST_KEY: &[u8] = b"doubted";
 
 /// A clock for retention that ignores large forward jumps for a day.
@@ -23,7 +24,7 @@ pub(crate) struct RetentionClock {
 }
 
 impl RetentionClock {
-    /// Returns the time for retention, given that the system clock reads `clock` at the instant `at`.
+    /// Returns the time for retention, given that the system clock reads `system_time` at `instant`.
     pub fn now(&mut self, index: &Index, clock: Timestamp, at: Instant) -> Result<Timestamp, IndexError> {
         let (known, elapsed) = match self.last {
             Some((last, last_instant)) => {
@@ -70,7 +71,8 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Returns when the newest event was received, by its origin node's clock. This is the only reference on the first run.
+/// Returns when the newest stored event was received. On the first run, this is the only time that the clock can be
+/// checked against.
 fn newest_event_time(index: &Index) -> Result<Option<Timestamp>, IndexError> {
     Ok(index.all_lanes()?.into_iter().map(|(_, state)| state.last_hlc.time()).max())
 }
@@ -93,8 +95,8 @@ mod tests {
     const START: Timestamp = Timestamp(1_700_000_000_000);
     const TEN_YEARS: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
-    /// Simulates a node whose clock is `ahead` from the first hour on, and which restarts periodically. Returns the
-    /// hours until it trusts its clock.
+    /// Simulates a node whose clock is ahead by `clock_error` from the first hour on, and which restarts periodically.
+    /// Returns the hours until it trusts its clock.
     fn hours_until_trusted(ahead: Duration, restart_interval_hours: u32) -> u32 {
         let index = Index::open(Arc::new(MemoryKeyValue::new())).unwrap();
         let (start, mut time) = (Instant::now(), RetentionClock::default());
@@ -118,7 +120,7 @@ mod tests {
     fn trusts_jumped_clock_after_a_day_across_restarts() {
         assert_eq!(hours_until_trusted(HOUR, 1_000), 1);
         assert_eq!(hours_until_trusted(TEN_YEARS, 1_000), 25);
-        // Each restart loses one of every ten hours.
+        // Restarting every ten hours delays trust, because the hour before each restart is not counted.
         assert_eq!(hours_until_trusted(TEN_YEARS, 10), 27);
     }
 

@@ -42,14 +42,14 @@ struct State {
     /// Number of the current pass over all lanes.
     pass: u64,
     lanes: HashMap<Lane, HeldRange>,
-    /// Maximum bytes that one lane may hold in this pass.
+    /// Maximum bytes of expired events that one lane may keep for other regions in this cleaner pass.
     lane_limit: u64,
     is_full: bool,
     /// Snapshots of the shards' applied marks from the last hour, plus the latest one before that.
     snapshots: VecDeque<(Timestamp, BTreeMap<ShardId, Seq>)>,
 }
 
-/// The range of a lane that is held for other regions.
+/// The expired offsets of a lane that are kept until other regions have mirrored them.
 #[derive(Clone, Copy, Debug)]
 struct HeldRange {
     from: Offset,
@@ -59,7 +59,8 @@ struct HeldRange {
 }
 
 impl RetentionHolds {
-    /// Enables holding up to `max_bytes` for other regions. Only the first call has an effect.
+    /// Enables keeping up to `max_bytes` of expired events until other regions have mirrored them. Only the first call
+    /// has an effect.
     pub fn set_policy(&self, mirrored_through: MirroredThrough, max_bytes: u64) {
         let _ = self.policy.set(HoldPolicy { mirrored_through, max_bytes });
     }
@@ -116,7 +117,7 @@ impl RetentionHolds {
         if unread >= to {
             return Ok(to);
         }
-        // Sum only the ranges that changed since the last pass.
+        // Update the previous pass's byte count where possible, instead of summing the whole range again.
         let cached = cached.filter(|cached| cached.from <= unread && unread <= cached.to && cached.to <= to);
         let bytes = match cached {
             Some(cached) => {
@@ -130,7 +131,8 @@ impl RetentionHolds {
         Ok(held_range.from)
     }
 
-    /// Returns the first offset in `expired` that must be held because it was mirrored to this node only recently.
+    /// Returns the first offset in `expired` to keep because it was mirrored to this node so recently that consumers
+    /// have had no time to read it.
     pub(crate) fn hold_for_readers(
         &self,
         index: &Index,
@@ -167,7 +169,7 @@ impl State {
         }
     }
 
-    /// Returns a shard's applied mark from the latest snapshot at or before `at`.
+    /// Returns a shard's last applied seq from the latest snapshot at or before `timestamp`.
     fn applied_at(&self, shard: ShardId, at: Timestamp) -> Seq {
         let snapshot = self.snapshots.iter().rev().find(|(snapshot, _)| *snapshot <= at);
         snapshot.and_then(|(_, shards)| shards.get(&shard).copied()).unwrap_or_default()
@@ -230,7 +232,7 @@ fn bytes_within(index: &Index, lane: Lane, range: Range<Offset>) -> Result<u64, 
     Ok(bytes)
 }
 
-/// Releases the oldest frames until at most `max_bytes` remain.
+/// Shrinks a kept range of expired events from its oldest end, until at most `max_bytes` remain.
 fn trim_to_limit(
     index: &Index,
     lane: Lane,

@@ -40,7 +40,7 @@ pub struct Tail {
 #[derive(Debug, Default)]
 struct TailState {
     applied: VecDeque<Frame>,
-    /// The base offset and seq of each lane's frames in `applied`.
+    /// The base offset and seq of each lane's frames in `applied_frames`.
     lanes: HashMap<Lane, VecDeque<(Offset, Seq)>>,
     unapplied: VecDeque<UnappliedFrame>,
 }
@@ -64,7 +64,7 @@ impl UnappliedFrame {
 }
 
 impl TailCache {
-    /// Creates a cache for at most `capacity` bytes of applied frames.
+    /// Creates a cache for at most `capacity_bytes` of applied frames.
     pub fn new(capacity: usize) -> Arc<Self> {
         Arc::new(Self { capacity, eviction_queue: Mutex::default() })
     }
@@ -120,7 +120,7 @@ impl Tail {
                 }
             }
         }
-        // Release the memory, because other shards now use this share of the capacity.
+        // Free the queue's spare capacity, because other shards now use this shard's share of the cache.
         shrink(&mut state.applied);
     }
 
@@ -252,7 +252,8 @@ fn shrink<T>(queue: &mut VecDeque<T>) {
 }
 
 impl TailState {
-    /// Adds an applied frame. A gap clears the cache first. Gaps follow a replay, whose frames are not in memory.
+    /// Adds an applied frame. If it does not follow the last cached frame, as after a replay from disk, the cache is
+    /// cleared first to stay contiguous.
     fn push(&mut self, frame: Frame) {
         if self.applied.back().is_some_and(|last| last.header.seq.next() != frame.header.seq) {
             self.applied.clear();

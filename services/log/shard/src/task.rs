@@ -55,7 +55,7 @@ pub(crate) struct PendingFrame {
     pub effects: FrameEffects,
     /// Whether the frame is synced, so that its location is known.
     pub flushed: bool,
-    /// Set if event tracing is enabled.
+    /// The frame's trace timing, if event tracing is enabled.
     pub traced: Option<Box<TracedFrame>>,
 }
 
@@ -87,11 +87,11 @@ struct TaskState {
     /// The last frame to apply before the next input is handled. Deferring it lets several flush reports share one
     /// index batch.
     to_apply: Option<Seq>,
-    /// A buffer that is reused between steps.
+    /// The buffer for the replica's effects, reused between steps.
     effects: Vec<Effect>,
     /// Entries for the next submission to the volume.
     to_submit: Vec<Entry>,
-    /// The last applied mark submitted to the volume. `synced_mark` is the last one synced.
+    /// The last applied seq that was submitted to the volume. `synced_applied_mark` is the last one that is synced.
     submitted_mark: Seq,
     synced_mark: Seq,
     /// The time at which to write the applied mark, unless it is submitted with frames before then.
@@ -105,9 +105,9 @@ struct TaskState {
     /// An election that this node started itself, as the sole replica.
     election: Option<Election>,
     progress: watch::Sender<Progress>,
-    /// Whether frames were appended without waking the watchers.
+    /// Whether the progress changed without its watchers being woken yet.
     notify_pending: bool,
-    /// Whether followers are fed from this log, and so must be woken by each append.
+    /// Whether this node streams its log to followers, which must then be woken by each append.
     is_feeding: bool,
     /// Frames that wait for an earlier checkpoint to be installed.
     checkpoint_queue: CheckpointQueue,
@@ -144,8 +144,8 @@ impl ShardTask {
             is_feeding: false,
             checkpoint_queue: CheckpointQueue::default(),
         };
-        // Apply up to the recovered mark before the shard is visible. If other replicas are lost, its reported
-        // progress decides what survives.
+        // Apply up to the recovered mark before the shard is visible, because its reported progress decides what
+        // survives if other replicas are lost.
         state.step(Input::RecoveredAppliedMark(state.task.recovered_applied));
         state.apply_pending();
         state.publish_progress(true);
@@ -226,7 +226,8 @@ impl TaskState {
                         continue;
                     }
                     match self.task.replica.may_skip(epoch) {
-                        // A hole before the checkpoint would mean that frames were lost in transit.
+                        // Install the checkpoint only if it continues the log, because a gap before it means that
+                        // frames were lost in transit.
                         Some(true) if frame.header.seq <= next => {}
                         None => return,
                         Some(_) => {
@@ -338,7 +339,8 @@ impl TaskState {
                 }
             }
             Request::Fence(epoch, reply) => {
-                // Discard abandoned fences. They go unanswered while the disk is full, and callers retry.
+                // Forget fence requests whose callers gave up. Otherwise retries would accumulate while a full disk
+                // prevents any response.
                 self.pending_fences.retain(|(_, reply)| !reply.is_closed());
                 self.pending_fences.push((epoch, reply));
                 self.step(Input::Fence { epoch });
@@ -597,7 +599,8 @@ impl TaskState {
         if end == Seq::ZERO || end != self.applied() {
             return;
         }
-        // Skip an unreadable frame. It is repaired from other replicas, and recovery searches for it.
+        // Skip an unreadable frame, because it will be repaired from other replicas and recovery can still search for
+        // it.
         let frames = self.task.reader.frames(shard, end, 1).unwrap_or_default();
         let Some(last) = frames.into_iter().next() else { return };
         let (sync_tx, header) = (self.sync_tx.clone(), last.header);

@@ -1,6 +1,6 @@
 //! Provides a block-aligned buffer, as direct I/O requires.
 
-/// Block size in bytes. Rounds and direct I/O are aligned to it.
+/// Disk block size. Volume writes and direct I/O are aligned to it.
 pub const BLOCK: usize = 4096;
 
 /// Rounds `bytes` up to a multiple of the block size.

@@ -49,8 +49,8 @@ type ProducerKey = (StreamId, Partition, ProducerId);
 pub struct DroppedLane {
     /// The tenant that owns the stream.
     pub tenant: TenantId,
-    /// The lane's start offset. It usually equals `end`, but a replica that was offline for long may keep its older
-    /// events.
+    /// The lane's first retained offset. It usually equals `end`, but is lower on a replica that kept older events
+    /// while it was offline.
     pub start: Offset,
     /// The offset after the last dropped event.
     pub end: Offset,
@@ -80,12 +80,12 @@ pub struct DroppedRun {
     first: Seq,
     last: FrameHeader,
     lanes: BTreeMap<(StreamId, Partition), DroppedLane>,
-    /// The batches in the run that their producers may still retry.
+    /// Each producer's recent batches among the dropped frames, kept to deduplicate retries.
     producers: BTreeMap<ProducerKey, ProducerState>,
 }
 
 impl DroppedRun {
-    /// Starts a run with one frame. `timestamp` is the highest timestamp of its events.
+    /// Starts a run of dropped frames with one frame. `timestamp` is the highest timestamp of that frame's events.
     pub fn new(header: &FrameHeader, timestamp: Timestamp) -> Self {
         let (lanes, producers) = Default::default();
         let mut run = Self { first: header.seq, last: *header, lanes, producers };
@@ -118,7 +118,7 @@ impl DroppedRun {
         self.last.last_seq()
     }
 
-    /// Returns the position from which the next frame continues.
+    /// Returns the seq, epoch, HLC and chain hash of the last dropped frame.
     pub fn end(&self) -> DroppedEnd {
         let FrameHeader { log_epoch, hlc, chain, .. } = self.last;
         DroppedEnd { seq: self.last(), log_epoch, hlc, chain }
@@ -134,7 +134,7 @@ impl DroppedRun {
         self.producers.iter().map(|((stream, partition, id), state)| (*stream, *partition, *id, state))
     }
 
-    /// Records a batch in the run that its producer may still retry.
+    /// Remembers a dropped batch, so that a retry by its producer can be deduplicated.
     pub fn record_batch(
         &mut self,
         (stream, partition, id): (StreamId, Partition, ProducerId),
@@ -159,7 +159,7 @@ impl DroppedRun {
         self.last = *header;
     }
 
-    /// Appends `next` if it is adjacent and both runs fit in one checkpoint. Returns whether it did.
+    /// Appends `next_run` if it is adjacent and both runs fit in one checkpoint. Returns whether it was appended.
     pub fn join(&mut self, next: &Self) -> bool {
         if next.first != self.last().next() || self.lanes.len() + next.lanes.len() > CHECKPOINT_LANES_MAX {
             return false;
@@ -180,8 +180,8 @@ impl DroppedRun {
         true
     }
 
-    /// Adapts the run for a replica whose next frame is `first`. `retained_start` returns the start offset of each lane
-    /// that has events on that replica, and those events are kept.
+    /// Adapts the dropped range for a replica whose next frame is `first_seq`. `retained_start` returns a lane's start
+    /// offset on that replica, so that the events it already has are kept.
     pub fn for_replica(
         mut self,
         first: Seq,

@@ -65,8 +65,8 @@ pub struct CompactionStep {
 impl Compaction {
     /// Plans the compaction of a scanned file, or returns `None` if it cannot be compacted now.
     ///
-    /// `ends` holds each shard's last seq, read after the scan; 0 if the log was fully truncated. A shard missing from
-    /// `ends` has an unknown end and pins the file.
+    /// `log_ends` has each shard's last seq, read after the scan; 0 if the log was fully truncated. A shard missing
+    /// from `log_ends` has an unknown end and pins the file.
     ///
     /// # Errors
     /// See [`CompactionError`].
@@ -79,7 +79,7 @@ impl Compaction {
         let mut frames_by_shard: BTreeMap<ShardId, BTreeMap<Seq, (FrameHeader, FrameLocation)>> =
             BTreeMap::new();
         let mut locations = LocationCache { index, prefetched: HashMap::new() };
-        // The scan misses rounds with a damaged header, and those may hold live frames.
+        // Do not compact a file with a damaged write round, because the scan may have missed live frames in it.
         let Ok(file) = &scanned.header else { return Ok(None) };
         let is_intact = |(round, number): (&ScannedRound, u64)| {
             round.is_intact && round.unreadable_entries() == 0 && round.header.number == number
@@ -146,7 +146,8 @@ impl Compaction {
         Ok(Some(Self { file: file.number, last_round, shards }))
     }
 
-    /// Returns the last round seen in the file, which [`WriterHandle::release`](crate::WriterHandle::release) requires.
+    /// Returns the number of the file's last write round, which [`WriterHandle::release`](crate::WriterHandle::release)
+    /// requires.
     pub fn last_round(&self) -> u64 {
         self.last_round
     }
@@ -161,7 +162,8 @@ impl Compaction {
         frames.map(|bytes| RECORD_BYTES as u64 + bytes).sum()
     }
 
-    /// Returns the next step, of about `max_bytes` and at least one frame, or `None` when done.
+    /// Returns the next entries to write (about `max_bytes`, at least one frame), or `None` when the compaction is
+    /// complete.
     ///
     /// # Errors
     /// See [`CompactionError`].
@@ -236,7 +238,8 @@ impl ShardCompaction {
     ) -> Result<(), CompactionError> {
         let neighbour = |seq: Seq, merged_with: &DroppedRun| -> Result<Option<DroppedRun>, CompactionError> {
             let Some((first, last, location)) = index.dropped(shard, seq)? else { return Ok(None) };
-            // Recovery replays a checkpoint that the index lost in a crash, so merging it would duplicate its range.
+            // Skip a checkpoint that is not yet durable in the index. After a crash, recovery would replay it and
+            // duplicate the merged range.
             if index.durable_mark(shard).is_none_or(|mark| mark.seq < last) {
                 return Ok(None);
             }
@@ -253,7 +256,8 @@ impl ShardCompaction {
                 .map_err(|reason| CompactionError::Checkpoint(shard, first, reason))
         };
         for run in std::mem::take(&mut self.dropped) {
-            // A checkpoint from another file may have closed the gap to the previous range.
+            // First try to join the previous dropped range, which may have become adjacent by absorbing another file's
+            // checkpoint.
             let mut last = self.dropped.pop_back();
             let joined = last.as_mut().is_some_and(|last| last.join(&run));
             let mut merged = if joined { last.take().unwrap_or(run) } else { run };
@@ -293,7 +297,7 @@ fn dropped_range(
     volume: &VolumeReader,
 ) -> Result<DroppedRun, CompactionError> {
     if header.kind != FrameKind::Checkpoint {
-        // Use the HLC: the producer's timestamp is in the payload, which is no longer needed.
+        // Use the frame's HLC as its timestamp, to avoid reading the payload for the producer's timestamp.
         return Ok(DroppedRun::new(header, header.hlc.time()));
     }
     let (shard, seq) = (header.shard_id(), header.seq);
@@ -315,7 +319,8 @@ impl LocationCache<'_> {
             next.extend(self.index.locations(shard, seq, MAX_FRAMES_PER_STEP)?);
         }
         if next.front().is_some_and(|(buffered_seq, _)| *buffered_seq > seq) {
-            // The seq went backwards, which happens for rewritten frames.
+            // Query the index directly, because `seq` precedes the prefetched range. Rewritten frames are out of seq
+            // order.
             return self.index.location(shard, seq);
         }
         Ok(next.front().filter(|(buffered_seq, _)| *buffered_seq == seq).map(|(_, location)| *location))

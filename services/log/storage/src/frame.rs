@@ -85,12 +85,12 @@ impl TryFrom<u8> for FrameKind {
     }
 }
 
-/// A hash over every header of a shard's log up to a frame: equal chains mean equal logs.
+/// A hash over every header of a shard's log up to a frame. Equal hashes mean equal logs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Chain(pub [u8; 16]);
 
 impl Chain {
-    /// The chain value before the first frame.
+    /// The chain hash before a log's first frame.
     pub const GENESIS: Self = Self([0; 16]);
 }
 
@@ -140,11 +140,11 @@ pub struct FrameHeader {
     pub seq: Seq,
     /// Epoch of the leader that appended the frame.
     pub log_epoch: LogEpoch,
-    /// Append time; increases within the shard.
+    /// Hybrid logical clock time of the append. Increases within the shard.
     pub hlc: Hlc,
     /// Tenant that owns the stream; 0 if the frame belongs to no stream.
     pub tenant: TenantId,
-    /// 0 if the frame belongs to no stream.
+    /// The frame's stream, or 0 if it belongs to no stream.
     pub stream: StreamId,
     pub partition: Partition,
     /// The offset of the first event.
@@ -234,8 +234,8 @@ impl FrameHeader {
         })
     }
 
-    /// Returns whether this header continues the chain `prev`. Always true for a checkpoint, which carries the chain of
-    /// the last frame it replaces and so cannot be checked.
+    /// Returns whether this header's chain hash follows from `prev`. Always true for a checkpoint, which carries the
+    /// hash of the last frame it replaces and so cannot be checked.
     pub fn follows(&self, prev: Chain) -> bool {
         self.kind == FrameKind::Checkpoint || self.chain_after(prev) == self.chain
     }
@@ -310,7 +310,7 @@ impl Frame {
         Ok(Self { header, payload })
     }
 
-    /// Returns whether this frame continues the chain `prev`.
+    /// Returns whether this frame directly follows the frame whose chain hash is `prev`.
     pub fn follows(&self, prev: Chain) -> bool {
         self.header.follows(prev)
     }

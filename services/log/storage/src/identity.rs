@@ -42,7 +42,7 @@ const CRC_OFFSET: usize = BLOCK - 4;
 /// Name prefixes of the files in a formatted directory, including preallocated and reserve files.
 const NODE_FILE_PREFIXES: [&str; 3] = ["volume", "stock-", "reserve-"];
 
-/// Random seed for a volume's round CRCs, so that a payload cannot be mistaken for a round.
+/// Random seed for the CRCs of a volume's write rounds, so that user data cannot be mistaken for a round header.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Secret(pub(crate) [u8; 16]);
 
@@ -57,7 +57,7 @@ impl fmt::Debug for Secret {
 pub struct DiskIdentity {
     pub cluster: ClusterUuid,
     pub node: NodeId,
-    /// Regenerated each time the directory is formatted.
+    /// The disk's UUID, regenerated each time the directory is formatted.
     pub disk: DiskUuid,
     pub secret: Secret,
 }
@@ -385,7 +385,8 @@ mod tests {
         ));
     }
 
-    /// A directory with any other file of a node is neither treated as new nor formatted.
+    /// A directory that lacks the identity file but has other node files is not treated as new, and cannot be
+    /// formatted.
     #[test]
     fn directory_with_missing_identity_is_not_empty() {
         for leftover in
@@ -469,7 +470,8 @@ mod tests {
         }
     }
 
-    /// After a failed sync the page cache treats the data as written; no result may depend on that data.
+    /// After a failed fsync the page cache still returns the unwritten data, so the identity and boot counter must not
+    /// depend on it.
     #[test]
     fn ignores_data_from_failed_sync() {
         for seed in 0..20 {

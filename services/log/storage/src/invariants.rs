@@ -11,7 +11,8 @@ pub(crate) fn must_restate_ends() -> bool {
     !mutant::is(Mutant::TruncationForgotten)
 }
 
-/// A frame must be retained while any of its rows is live, because a later replica has no other source for the row.
+/// A frame must be retained while any state row that it wrote is current, because a new replica has no other source for
+/// the row.
 pub(crate) fn must_retain_frame(has_rows: bool) -> bool {
     has_rows && !mutant::is(Mutant::RowsForgotten)
 }

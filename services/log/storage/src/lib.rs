@@ -1,9 +1,9 @@
 //! Implements a node's storage: the volume, which is the source of truth, and the index, which is derived from it
 //! (docs/internals/storage.md).
 //!
-//! The volume appends entries (frames and volume records), acknowledges them once their round is synced, checks CRCs on
-//! reads, and recovers after a crash. This crate knows no protocol, bases no decision on a clock, and never changes an
-//! acknowledged byte.
+//! The volume appends entries (frames and volume records) in rounds (one write and fsync each), acknowledges them once
+//! synced, checks CRCs on reads, and recovers after a crash. This crate knows no protocol, bases no decision on a
+//! clock, and never changes an acknowledged byte.
 
 mod aligned;
 pub mod checkpoint;

@@ -2,7 +2,7 @@
 
 /// The file, byte offset and length of a stored frame.
 ///
-/// A location is handed out only after its round is synced, so an index never points past the end of its volume.
+/// A location is handed out only after the frame is synced, so an index never points past the end of its volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FrameLocation {
     /// The volume file's number. Numbers are never reused, even when the file is recycled.

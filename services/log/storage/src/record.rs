@@ -50,7 +50,7 @@ pub const RECORD_TRUNCATION: u8 = 0x82;
 pub const RECORD_MOVED: u8 = 0x83;
 /// Reserved kind byte for a range that a replica lacks.
 pub const RECORD_GAP: u8 = 0x84;
-/// Kind byte of a record that sets or clears a doubt.
+/// Kind byte of a record that marks, or unmarks, the end of a shard's log as possibly lost to damage.
 pub const RECORD_DOUBT: u8 = 0x85;
 /// Kind byte of an applied mark.
 pub const RECORD_APPLIED: u8 = 0x86;
@@ -65,12 +65,12 @@ pub struct Promise {
     pub boot: Boot,
 }
 
-/// An item written in a round: a frame or a record.
+/// An item written to the volume: a frame of a shard's log, or a node-local metadata record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Entry {
     /// A frame, verbatim.
     Frame(Frame),
-    /// A promise; the latest one for a shard wins.
+    /// A promise to reject lower leader epochs. The latest one for a shard wins.
     Promise(Promise),
     /// Drops the shard's earlier-written frames from `from` on, whatever their epochs.
     Truncation {
@@ -83,7 +83,7 @@ pub enum Entry {
     /// Records that the log may lack frames which this node reported as flushed, or clears that state.
     Doubt {
         shard: ShardId,
-        /// The first seq in doubt; `None` clears the doubt.
+        /// The first seq that may have been lost, or `None` once the log is known to be complete again.
         from: Option<Seq>,
     },
     /// Records that the log is committed and applied locally up to `through`.
@@ -95,7 +95,7 @@ pub enum Entry {
 }
 
 impl Entry {
-    /// The entry's length in a round.
+    /// Returns the entry's encoded size in bytes.
     pub fn encoded_len(&self) -> usize {
         match self {
             Self::Frame(frame) => frame.encoded_len(),
@@ -117,7 +117,7 @@ impl Entry {
     }
 }
 
-/// A record as it is on disk.
+/// A node-local metadata record, as stored in the volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Record {
     /// See [`Promise`].
@@ -133,7 +133,7 @@ pub enum Record {
     /// See [`Entry::Doubt`].
     Doubt {
         shard: ShardId,
-        /// The first seq in doubt; `None` clears the doubt.
+        /// The first seq that may have been lost, or `None` once the log is known to be complete again.
         from: Option<Seq>,
     },
     /// See [`Entry::Applied`].

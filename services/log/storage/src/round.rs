@@ -27,7 +27,7 @@ use crate::identity::Secret;
 use crate::record::{Entry, Record};
 
 pub const ROUND_HEADER_BYTES: usize = 64;
-/// The only round version that this build reads and writes.
+/// The only version of the write round format that this build reads and writes.
 pub const ROUND_VERSION: u16 = 1;
 
 /// The smallest unit that a disk writes atomically.
@@ -54,12 +54,12 @@ impl CrcSeed {
 /// A decoded round header. The module documentation gives the layout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RoundHeader {
-    /// The generation of the file.
+    /// The generation of the containing file, which distinguishes reuses of a recycled file.
     pub generation: u64,
     pub number: u64,
     /// Byte offset of the round in its file.
     pub offset: u64,
-    /// The length of the entries.
+    /// Total size of the entries in bytes, without padding.
     pub body_len: u32,
     /// Number of entries.
     pub entries: u32,
@@ -99,12 +99,12 @@ impl RoundHeader {
         out
     }
 
-    /// Decodes the header of a round of `generation` at file position `offset` from the start of `bytes`.
+    /// Decodes the header at the start of `bytes`, which must be of `generation` and at `byte_offset` in its file.
     ///
     /// # Errors
     /// Fails if no such round starts here, or if it is from a newer version.
     pub fn decode(bytes: &[u8], secret: &Secret, generation: u64, offset: u64) -> Result<Self, RoundError> {
-        // Leftovers of another generation are free space, whichever version wrote them.
+        // Data from a recycled file's earlier generation counts as free space, whichever version wrote it.
         let same_generation = bytes.get(8..16).is_some_and(|bytes| *bytes == generation.to_le_bytes());
         if same_generation { Self::decode_any(bytes, secret, offset) } else { Err(RoundError::NotARound) }
     }
@@ -152,13 +152,13 @@ fn u64_at(bytes: &[u8; ROUND_HEADER_BYTES], offset: usize) -> u64 {
     u64::from_le_bytes(out)
 }
 
-/// Assembles a round in a reusable buffer.
+/// Assembles a write round (the entries of one write and fsync) in a reusable buffer.
 #[derive(Debug)]
 pub struct RoundBuilder {
     buf: AlignedBuf,
     body_len: usize,
     entries: u32,
-    /// End of the last payload. Only records and frame headers follow it.
+    /// Buffer position at which the last frame payload ends. Only records and frame headers follow it.
     payload_end: usize,
     /// Whether at least one whole sector contains no payload bytes.
     has_sector_without_payload: bool,
@@ -188,7 +188,7 @@ impl RoundBuilder {
 
     /// Appends an entry and returns its offset in the round. For a moved frame, returns the offset of the frame itself.
     pub fn push(&mut self, entry: &Entry) -> u64 {
-        // Strip the padding left by an earlier seal of an empty round or of one that hit a full disk.
+        // Strip any padding left by an earlier `seal`, as after an empty round or a write that hit a full disk.
         self.buf.set_len(ROUND_HEADER_BYTES + self.body_len);
         let record = match entry {
             Entry::Frame(_) => None,
@@ -219,14 +219,16 @@ impl RoundBuilder {
         offset
     }
 
-    /// Whether a torn write over old entries could pass the round's CRC. Records and frame headers end with their own CRC, so each adds the same
-    /// to the round's as any other of its length. The round's CRC therefore cannot tell a sector without payload from an older one.
+    /// Whether the space must be zeroed first, because a torn write over old entries could pass the round's CRC.
+    ///
+    /// Records and frame headers end with their own CRC, so any two of equal length contribute equally to the round's
+    /// CRC. It therefore cannot tell a sector without payload from an older one.
     pub fn needs_zeroed_space(&self) -> bool {
         self.has_sector_without_payload
             || self.payload_end.next_multiple_of(SECTOR_BYTES) < ROUND_HEADER_BYTES + self.body_len
     }
 
-    /// The length of the entries so far.
+    /// Returns the size in bytes of the entries added so far.
     pub fn body_len(&self) -> usize {
         self.body_len
     }

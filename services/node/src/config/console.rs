@@ -26,7 +26,7 @@ impl Default for ConsoleSection {
 }
 
 impl ConsoleSection {
-    /// Returns the first key with an invalid value, and the reason.
+    /// Returns the name of the first invalid `[console]` setting, and the reason.
     pub(super) fn find_invalid(&self) -> Option<(&'static str, String)> {
         let Self { environment, colour, hosts } = self;
         if environment.chars().count() > MAX_ENVIRONMENT_CHARS || environment.chars().any(char::is_control) {

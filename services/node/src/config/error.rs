@@ -16,7 +16,7 @@ pub enum ConfigError {
     #[error("{}: {key}: {reason}", file.display())]
     Invalid {
         file: PathBuf,
-        /// The path of the key, such as `cluster.nodes[1].peer`.
+        /// The path of the invalid setting, such as `cluster.nodes[1].peer`.
         key: String,
         /// The problem and how to fix it.
         reason: String,

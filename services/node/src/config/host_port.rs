@@ -17,7 +17,7 @@ pub struct HostPortError(String);
 pub struct HostPort {
     /// A host name or an IP address.
     pub host: String,
-    /// Never 0.
+    /// The TCP port, which is never 0.
     pub port: u16,
 }
 

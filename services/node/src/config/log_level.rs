@@ -50,7 +50,7 @@ pub fn unknown_targets(level: &str) -> Vec<&str> {
         let is_directive = directive.contains(['=', '_', ':']) && !target.is_empty();
         is_directive.then_some(target)
     });
-    // Targets match by prefix.
+    // `tracing` matches targets by prefix, so a partial crate name is valid.
     let is_known = |target: &str| {
         let crate_name = target.split("::").next().unwrap_or_default();
         let mut known = CRATE_TARGETS.iter().chain(&BARE_TARGETS);

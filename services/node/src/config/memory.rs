@@ -13,43 +13,43 @@ use super::{ByteSize, NodeConfig};
 
 /// Fixed overhead: code, threads, the catalog, RocksDB's internal structures and memory retained by the allocator.
 const BASE_BYTES: u64 = 192 << 20;
-/// The placement's Raft group: two memtables, its log's cache, its threads and channels.
+/// Memory for the shard placement Raft group: two memtables, its log cache, threads and channels.
 const PLACEMENT_BYTES: u64 = 48 << 20;
-/// Cost of each other node in the region, excluding outbound replication: the windows of its inbound connections (data
-/// not yet stored) and of the connection for reading from it, plus two copies of the lane data that it may read here at
-/// a time.
+/// Memory per other node in the region, excluding outbound replication. Covers the flow-control windows of its inbound
+/// connections and of the connection that reads from it, plus two copies of its concurrent lane reads from this node.
 const REGION_PEER_BYTES: u64 = 2 * PEER_READ_BUDGET_BYTES + (24 << 20);
-/// Cost of each subscription on another node in the region that watches local lanes.
+/// Memory per subscription on another node of the region that watches this node's lanes.
 const WATCH_BYTES: u64 = 32 << 10;
-/// Cost of each shard's idempotent producer state.
+/// Memory per shard for idempotent producer state.
 const SHARD_BYTES: u64 = 4 << 20;
-/// Cost of each connection, excluding its window: one incoming frame.
+/// Memory per client connection for one incoming HTTP/2 frame, excluding the flow-control window.
 const CONNECTION_BYTES: u64 = 192 << 10;
 /// TLS overhead per connection: two incoming records, one decrypted record and the encrypted send buffer.
 const TLS_CONNECTION_BYTES: u64 = 160 << 10;
-/// Cost of each request: its headers, a small decoded message, a frame that waits for capacity, and the unread response
-/// that HTTP/2 buffers.
+/// Memory per request: its headers, a small decoded message, a frame waiting for capacity, and the unread response that
+/// HTTP/2 buffers.
 const REQUEST_BYTES: u64 = 768 << 10;
-/// Cost of each subscription, excluding its request: the lanes of the widest stream in three regions, the lanes
-/// reported by other nodes, and its cursor.
+/// Memory per subscription, excluding its request: its cursor, the lane state of the widest stream in three regions,
+/// and the lanes reported by other nodes.
 const SUBSCRIPTION_BYTES: u64 = 768 << 10;
-/// Cost of each link, excluding its credit: the amount by which the outbound connection's window exceeds the credit,
-/// plus the inbound connection's window.
+/// Memory per inter-region link, in addition to `link_credit_bytes`: the rest of the outbound connection's flow-control
+/// window, plus the inbound connection's.
 const LINK_BYTES: u64 = (8 + 8) << 20;
-/// Concurrent reads of volume files for links: the cached parts and an equal number of buffers.
+/// Memory for reading volume files for inter-region links: the cached file parts and an equal number of buffers.
 const LINK_READ_BYTES: u64 = 24 << 20;
-/// Cost of serving each remote node: two concurrent reads, each of a contiguous range or of the largest frame, plus the
-/// send buffer.
+/// Memory for serving each node in another region: two concurrent reads (a contiguous range or the largest frame) and
+/// the send buffer.
 const REMOTE_FEED_BYTES: u64 = (2 * 16 + 4) << 20;
-/// Cost of each additional connection of a link, excluding its share of the credit: the outbound and inbound windows,
-/// plus a frame that exceeds the remaining share.
+/// Memory per additional connection of a link, beyond its share of `link_credit_bytes`: the outbound and inbound
+/// flow-control windows, plus one frame that overshoots the share.
 const EXTRA_CONNECTION_BYTES: u64 = (8 + 8 + 16) << 20;
-/// Frame repair, one chunk at a time: the received frames, one further message of maximum size, and the write buffer.
+/// Memory for repairing one chunk of damaged frames: the received frames, one more maximum-size message, and the write
+/// buffer.
 const REPAIR_BYTES: u64 = 64 << 20;
-/// Cost of event tracing: batches queued for inspection, one decompressed batch, and spans queued for export.
+/// Memory for event tracing: batches queued for inspection, one decompressed batch, and spans queued for export.
 const TRACING_BYTES: u64 = MAX_TRACE_QUEUE_BYTES as u64 + (40 << 20);
 
-/// The limit that `meridian_kafka` enforces for Kafka group members and share sessions.
+/// The memory limit that `meridian_kafka` enforces for Kafka group members and share sessions.
 const KAFKA_GROUP_BYTES: u64 = 64 << 20;
 
 impl NodeConfig {

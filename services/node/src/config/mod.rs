@@ -154,7 +154,7 @@ fn default_allow_founding() -> bool {
     true
 }
 
-/// Long enough for three announcements of an existing cluster.
+/// The default is long enough for a founder to receive three announcements from an existing cluster.
 fn default_founding_delay() -> Span {
     Span::millis(3000)
 }
@@ -228,7 +228,7 @@ impl Default for ListenSection {
 }
 
 impl ListenSection {
-    /// Returns each configured listener's key and address.
+    /// Returns each configured listener's name in `[listen]` and its address.
     pub fn all(&self) -> Vec<(&'static str, SocketAddr)> {
         let required = [("client", self.client), ("peer", self.peer), ("admin", self.admin)];
         required.into_iter().chain(self.kafka.map(|kafka| ("kafka", kafka))).collect()
@@ -398,7 +398,8 @@ pub struct RaftSection {
 }
 
 impl RaftSection {
-    /// The lowest usable `election_min` for this round-trip time. A candidate waits for two consecutive round trips.
+    /// The lowest usable `election_min` for this round-trip time, given that a Raft candidate waits for two consecutive
+    /// round trips.
     pub fn min_election_timeout(round_trip: Duration) -> Span {
         Span::whole_millis(round_trip * 5 / 2)
     }
@@ -529,15 +530,16 @@ impl NodeConfig {
         let table: toml::Table = text.parse().unwrap_or_default();
         config.apply_default_ports(&table);
         config.apply_default_auth(&table);
-        // Files written by 0.1.0 may simulate latencies that need longer election timeouts.
+        // Raise the election timeouts, because files written by release 0.1.0 may simulate latencies that are too long
+        // for them.
         config.raft = config.raft.adjusted_for_rtt(config.wan.max_round_trip());
         config.check()?;
         Ok(config)
     }
 
-    /// Gives a listener that `[listen]` omits the port of the node's advertised address, if that address is on
-    /// loopback. Any other address may be a proxy that forwards to the default port. A single node keeps the default
-    /// ports, for compatibility.
+    /// Defaults each port that `[listen]` omits to the port of the node's advertised loopback address. Non-loopback
+    /// addresses are ignored, because they may be proxies. A single-node cluster keeps the default ports, for
+    /// compatibility.
     fn apply_default_ports(&mut self, table: &toml::Table) {
         if self.cluster.nodes.len() < 2 {
             return;
@@ -589,7 +591,8 @@ impl NodeConfig {
 
     /// The region that this node is in.
     pub fn region(&self) -> &RegionEntry {
-        // `check` guarantees a match. An unchecked configuration falls back to the first region.
+        // `check` guarantees that the node's region is listed. An unchecked configuration falls back to the first
+        // region.
         let entry = self.cluster.regions.iter().find(|r| r.name == self.node.region);
         entry.unwrap_or(&self.cluster.regions[0])
     }
@@ -622,8 +625,7 @@ impl NodeConfig {
             .filter(|host| host != "localhost");
         let (kafka_ip, client_ip) = (listener.ip(), self.listen.client.ip());
         let is_wildcard = kafka_ip.is_unspecified();
-        // The client host name resolves to the client listener's IP address, but the Kafka listener may be on another
-        // network.
+        // Advertise the client host name only if it also reaches the Kafka listener, which may be on another network.
         let shares_client_host =
             is_wildcard || kafka_ip == client_ip || client_ip.is_unspecified() && !kafka_ip.is_loopback();
         let host = host.filter(|_| shares_client_host);

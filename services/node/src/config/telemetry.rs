@@ -12,7 +12,7 @@ use super::Span;
 
 /// Displayed instead of a secret.
 const REDACTED: &str = "(hidden)";
-/// Maximum size of the batches queued for inspection for sampled events. Further batches are not traced.
+/// Maximum bytes of batches waiting to be scanned for sampled events. Batches that do not fit are not traced.
 pub const MAX_TRACE_QUEUE_BYTES: usize = 16 << 20;
 /// URL path for OTLP spans over HTTP.
 const TRACES_PATH: &str = "/v1/traces";
@@ -81,7 +81,7 @@ impl TelemetrySection {
         Self { headers: headers.collect(), ..self.clone() }
     }
 
-    /// Returns the first key with an invalid value, and the reason.
+    /// Returns the name of the first invalid `[telemetry]` setting, and the reason.
     pub(super) fn find_invalid(&self) -> Option<(&'static str, String)> {
         if let Err(reason) = self.collector_url() {
             return Some(("endpoint", reason));
@@ -105,7 +105,7 @@ impl TelemetrySection {
             OtlpProtocol::Http => "http://127.0.0.1:4318",
         };
         let url = self.endpoint.as_deref().unwrap_or(default_url);
-        // Checked first, because the other errors quote the URL.
+        // Check for credentials first, because the later errors would quote them in the URL.
         if url.contains('?') || url.split('/').take(3).any(|part| part.contains('@')) {
             return Err(
                 "must not contain credentials or a query string; put secrets in telemetry.headers".to_owned()

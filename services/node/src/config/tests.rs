@@ -204,7 +204,7 @@ fn non_loopback_listener_requires_tls_and_auth() {
         let message = exposed(&tls, "").unwrap_err().to_string();
         assert!(message.contains(&format!("listen.{listener}: 0.0.0.0:")), "{message}");
         assert!(message.contains(&format!("Set tls.{listener}_cert")), "{message}");
-        // Older files set this flag, and must keep working without authentication.
+        // Older configurations set `insecure_non_loopback`, and must keep working without authentication.
         assert!(!exposed(&tls, "insecure_non_loopback = true").unwrap().auth.required);
     }
     assert!(!parse(VALID_CONFIG).unwrap().auth.required);
@@ -292,7 +292,7 @@ fn joining_node_must_advertise_addresses() {
     assert!(message.contains("node.region: ap is not listed in cluster.regions"), "{message}");
 }
 
-/// `VALID_CONFIG` with `extra` more nodes in `region`, numbered from 3.
+/// `VALID_CONFIG` with `extra_nodes` more nodes in `region`, numbered from 3.
 fn with_nodes(region: &str, extra: u16) -> String {
     let entry = |id: u16| {
         let (peer, client) = (8000 + id, 9000 + id);
@@ -364,7 +364,7 @@ fn listen_ports_default_to_advertised_ports() {
     };
     assert_eq!(ports(rest), [7402, 7502, 7601]);
     assert_eq!(ports(&format!("{rest}[listen]\nclient = \"127.0.0.1:9000\"")), [9000, 7502, 7601]);
-    // A remote address may be a proxy that forwards to the default port.
+    // A non-loopback address does not set the listen port, because it may be a proxy.
     let modified = rest.replace("http://127.0.0.1:7402", "http://eu.example:443");
     assert_eq!(ports(&modified), [7401, 7502, 7601]);
     let added = rest.replace("id = 2\nregion = \"eu\"\n\n[cluster]", "id = 3\nregion = \"eu\"\n\

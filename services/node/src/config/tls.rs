@@ -113,7 +113,7 @@ impl TlsSection {
         Some(self.client_mode.unwrap_or(ClientMode::Require))
     }
 
-    /// Whether the listener with this `[listen]` key accepts only TLS.
+    /// Whether the listener with this name in `[listen]` accepts only TLS.
     pub fn requires_tls(&self, listener: &str) -> bool {
         match listener {
             "client" | "kafka" => self.effective_client_mode() == Some(ClientMode::Require),
@@ -122,7 +122,7 @@ impl TlsSection {
         }
     }
 
-    /// Returns the first key that is invalid or conflicts with another, and the reason.
+    /// Returns the name of the first invalid or conflicting `[tls]` setting, and the reason.
     pub(super) fn find_invalid(&self) -> Option<(&'static str, String)> {
         let pairs = [
             (("client_cert", &self.client_cert), ("client_key", &self.client_key)),

@@ -112,7 +112,7 @@ impl FromStr for Span {
 impl fmt::Display for Span {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let us = u64::try_from(self.0.as_micros()).unwrap_or(u64::MAX);
-        // Minutes and hours are parsed but never printed: 90 s should stay 90s.
+        // Never print minutes or hours, so that `90s` is printed as it was written.
         for (name, factor) in &DURATION_UNITS[2..] {
             if us.is_multiple_of(*factor) {
                 return write!(f, "{}{name}", us / factor);

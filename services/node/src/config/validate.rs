@@ -9,20 +9,20 @@ use meridian_wire::endpoint_host;
 
 use super::{ConfigError, NodeConfig, Span};
 
-/// The largest batch and its headers must fit in one round and one file.
+/// The largest batch and its headers must fit in one disk write and one volume file.
 const MIN_FILE_BYTES: u64 = 16 << 20;
 const MIN_RETENTION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const MIN_ROUND_BYTES: u64 = 64 << 10;
-/// The largest batch must fit, or it could never be published.
+/// Each in-flight limit must fit the largest batch, or that batch could never be published.
 const MIN_IN_FLIGHT_BYTES: u64 = 16 << 20;
 /// HTTP/2's default and maximum flow-control windows.
 const MIN_WINDOW_BYTES: u64 = 64 << 10;
 const MAX_WINDOW_BYTES: u64 = (1 << 31) - 1;
-/// Every founder is a catalog voter, and the catalog's leader replicates to all of them.
+/// Limited because every founder is a catalog voter, to which the catalog's leader must replicate.
 pub const MAX_FOUNDERS: usize = 64;
 /// Maximum number of replicas per shard.
 const MAX_REPLICAS: u8 = 7;
-/// Upper bound for the connection and request limits, beyond which a process has too many files and tasks.
+/// Upper bound for `limits.connections` and `limits.requests`, to limit the number of open files and tasks.
 const MAX_CONCURRENCY: usize = 1 << 20;
 
 impl NodeConfig {
@@ -200,7 +200,8 @@ impl NodeConfig {
                     ),
                 ));
             };
-            // Reusing a removed founder's address is allowed. Only the catalog can check for conflicts.
+            // Check only the syntax: the address may be a removed founder's, and only the catalog can detect real
+            // conflicts.
             endpoint_host(address).map_err(|reason| self.invalid(key, reason))?;
         }
         if local.advertise_peer == local.advertise_client {
@@ -385,7 +386,7 @@ impl NodeConfig {
         self.wan
             .resolve(&regions)
             .map_err(|error| self.invalid(format!("wan.{}", error.key()), error.to_string()))?;
-        // Simulated latency on top of real latency would misrepresent both.
+        // Require loopback peers, because simulated latency would add to real network latency.
         let peers = self.cluster.nodes.iter().enumerate();
         let peers = peers.map(|(i, node)| (format!("cluster.nodes[{i}].peer"), &node.peer));
         let local = self.node.advertise_peer.iter().map(|peer| ("node.advertise_peer".to_owned(), peer));

@@ -13,7 +13,7 @@ use super::units::{Span, UnitError};
 /// An error from parsing or resolving a [`WanTable`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WanError {
-    /// The key is not two known regions joined by a hyphen.
+    /// The `[wan]` key is not two known region names joined by a hyphen.
     #[error(
         "{key:?} is not a pair of regions; expected two of this cluster's regions ({regions}) joined by a \
      hyphen, such as us-eu"
@@ -23,13 +23,13 @@ pub enum WanError {
         /// The cluster's regions, comma-separated.
         regions: String,
     },
-    /// The key can be split in more than one way, because region names contain hyphens.
+    /// The `[wan]` key splits into more than one pair of regions, because region names contain hyphens.
     #[error("{key:?} is ambiguous: it matches more than one pair of regions; rename a region")]
     Ambiguous { key: String },
-    /// The key names one region twice, as in `us-us`.
+    /// The `[wan]` key names one region twice, as in `us-us`.
     #[error("{key:?} specifies the same region twice; latency within a region is not simulated")]
     SameRegion { key: String },
-    /// A pair appears twice, as in `us-eu` and `eu-us`.
+    /// A pair of regions appears twice, as in `us-eu` and `eu-us`.
     #[error("{key:?} is given twice; one round-trip time applies to both directions")]
     Duplicate { key: String },
     /// The entry does not have the form `us-eu=80ms`.
@@ -46,7 +46,7 @@ pub enum WanError {
 }
 
 impl WanError {
-    /// The key of the invalid entry.
+    /// The `[wan]` key of the invalid entry, such as `us-eu`.
     pub fn key(&self) -> &str {
         match self {
             Self::UnknownPair { key, .. }
@@ -74,8 +74,8 @@ impl WanTable {
         self.0.is_empty()
     }
 
-    /// Resolves each key to a pair of regions. Region names may contain `-`, so the known names determine where a key
-    /// is split.
+    /// Resolves each `[wan]` key to a pair of regions. Region names may contain `-`, so the known names determine where
+    /// a key is split.
     pub fn resolve(&self, regions: &[RegionName]) -> Result<RoundTrips, WanError> {
         let mut table = RoundTrips::new();
         for (key, span) in &self.0 {

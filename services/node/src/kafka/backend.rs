@@ -38,7 +38,7 @@ impl Backend for NodeBackend {
         let certificate = peer.certificate.as_deref();
         match self.0.0.sessions.authenticate(peer.address, certificate, key) {
             Ok(session) => Ok(NodeCaller { backend: self.clone(), session }),
-            // The gateway's message refers to gRPC metadata, which Kafka clients do not have.
+            // Replace the gateway's message, because it refers to gRPC metadata, which Kafka clients do not have.
             Err(error) if key.or(certificate).is_none() => {
                 let message = "authentication is required: set sasl.mechanism to PLAIN and use an API key as the \
                  password, or present a client certificate if the listener uses TLS";

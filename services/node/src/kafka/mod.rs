@@ -25,6 +25,6 @@ pub(crate) struct BackendParts {
     pub sessions: ProtocolSessions,
     /// Whether to create a topic when a client refers to one that does not exist.
     pub auto_create_topics: bool,
-    /// `kafka.max_transaction_timeout`
+    /// The `kafka.max_transaction_timeout` setting, in milliseconds.
     pub max_transaction_timeout_ms: u32,
 }

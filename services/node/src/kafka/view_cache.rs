@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use super::BackendParts;
 
-/// Brief staleness is harmless, because a client that gets an old leader retries.
+/// Lifetime of a cached stream view. Brief staleness is harmless, because a client that gets an old leader retries.
 const CACHE_TTL: Duration = Duration::from_millis(100);
 /// The cache is cleared when it reaches this size.
 const MAX_ENTRIES: usize = 1024;
@@ -66,7 +66,7 @@ impl ViewCache {
     }
 }
 
-/// The writers of every stream, in the order of [`StreamView::writers`].
+/// The regions that write to streams, in the order of [`StreamView::writers`].
 pub(super) fn writers(parts: &BackendParts) -> Vec<WriterRegion> {
     let (state, home) = (parts.catalog.state(), parts.host.local_origin().region);
     let mut writers = Vec::new();

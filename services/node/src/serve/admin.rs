@@ -125,7 +125,8 @@ async fn track_request(
     next.run(request).await.map(|body| Body::new(TrackedBody { body, _in_use: in_use }))
 }
 
-/// A response body that keeps its connection in use, as the console's streams need.
+/// A response body that keeps its connection marked as in use, so that the console's streaming responses do not time
+/// out.
 struct TrackedBody {
     body: Body,
     _in_use: InUseGuard,
@@ -202,7 +203,7 @@ async fn require_api_key(State(admin): State<AdminState>, request: Request, next
         Reason::PermissionDenied => StatusCode::FORBIDDEN,
         _ => StatusCode::UNAUTHORIZED,
     };
-    // The default message mentions client certificates, which only the client listener accepts.
+    // Replace the default message, because it mentions client certificates, which only the client listener accepts.
     let message = if request.headers().contains_key(header::AUTHORIZATION) {
         error.message
     } else {

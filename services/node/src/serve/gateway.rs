@@ -42,18 +42,18 @@ use crate::config::{ConsoleSection, WhenFull};
 use crate::owner_key;
 
 const MAX_REQUESTS_PER_CONNECTION: u32 = 256;
-/// Maximum HTTP/2 frame size accepted from clients. Most batches fit in one frame and need one or two system calls,
-/// instead of one per default 16 KiB frame. Larger frames increase the memory per connection.
+/// Maximum HTTP/2 frame size accepted from clients. Larger than the 16 KiB default, so that most batches need only one
+/// or two system calls, at the cost of more memory per connection.
 const MAX_CLIENT_FRAME_BYTES: u32 = 128 * 1024;
-/// Time after which a node that has not found its shards' leaders serves reads from local data. Until then, readers are
-/// better served by another node. Most starts take less.
+/// How long a starting node waits for its shards' leaders before it serves reads from local data, which may be stale.
+/// Most starts take less.
 const LOCAL_READS_DELAY: Duration = Duration::from_secs(5);
 /// How long startup waits for the catalog to register a pending owner key.
 const OWNER_KEY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a stopping node waits for in-flight requests.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Builds the API services. The returned handle leads to all of them.
+/// Builds the API services, which are all reachable through the returned `Admin`.
 pub(super) fn services(
     node: &Node,
     host: &Arc<ShardHost>,
@@ -169,7 +169,7 @@ impl ClientServers {
         self.browsers.clone()
     }
 
-    /// Marks the gateway as ready once the shards are, and runs until a listener fails.
+    /// Marks the gateway as ready once the shards are ready, and runs until a listener fails.
     pub async fn serve(&mut self, node: &Node, host: &ShardHost) -> ServeError {
         let Self { admin, health, server, kafka, kafka_ready, .. } = self;
         let gateway = admin.gateway();
@@ -185,7 +185,7 @@ impl ClientServers {
                 );
                 ready.await;
             }
-            // Register the owner key before serving. The first client may be the owner, and may authenticate with
+            // Register the owner API key before serving, because the first client may be the owner, possibly using
             // SCRAM.
             let needs_scram = node.config.auth.required && node.config.listen.kafka.is_some();
             let first_owner = async {

@@ -22,7 +22,7 @@ use crate::kafka::{BackendParts, NodeBackend};
 /// Matches the idle timeout of Kafka's own brokers, which clients rely on.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Serves Kafka clients from when `open` is cancelled until `close` is cancelled.
+/// Serves Kafka clients from when `ready` is cancelled until `close` is cancelled.
 pub(super) fn serve(
     node: &Node,
     listeners: Vec<TcpListener>,

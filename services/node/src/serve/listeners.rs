@@ -57,7 +57,7 @@ async fn bind_ipv6_loopback(address: SocketAddr) -> Option<TcpListener> {
     }
     let other = SocketAddr::from((Ipv6Addr::LOCALHOST, address.port()));
     let bound = TcpListener::bind(other).await;
-    // Any other error means that the machine has no IPv6, so its clients will not try it.
+    // Ignore other errors: they mean that the machine has no IPv6, so clients will not try ::1.
     if bound.as_ref().is_err_and(|error| error.kind() == ErrorKind::AddrInUse) {
         tracing::warn!(%other, "another process listens on this address, so Kafka clients that connect to localhost may reach \
          the wrong process; configure those clients with 127.0.0.1");

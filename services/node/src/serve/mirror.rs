@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 use super::Node;
 use super::error::ServeError;
 
-/// The links into this region, and its repairs.
+/// The links that mirror other regions' events into this one, and the task that repairs damaged frames.
 pub(super) struct Mirror {
     pub links: Arc<Links>,
     repair_task: JoinSet<()>,
@@ -81,8 +81,8 @@ impl Mirror {
     }
 }
 
-/// Assigns each link its region's current shards, and the shards of all past incarnations, because any region may have
-/// the longest copy of those.
+/// Assigns each link the current shards of its source region. Every link also gets the shards of all past incarnations,
+/// because any region may have the longest copy of those.
 fn assign_shards_to_links(node: &Node, host: &ShardHost, links: &Links) -> Result<(), ServeError> {
     let state = node.catalog.state();
     for region in state.regions().filter(|region| region.name != node.local_node.region) {

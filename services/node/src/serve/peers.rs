@@ -31,12 +31,12 @@ use crate::connection_limit::limit_connections;
 use crate::fd_limit;
 use crate::peer_stream::PeerStream;
 
-/// A link's message holds a chunk of frames, or one frame as large as a batch.
+/// Large enough for a link message with a chunk of frames, or with one frame of the maximum batch size.
 const MAX_PEER_MESSAGE_BYTES: usize = 32 * 1024 * 1024;
 /// HTTP/2 streams allowed per connection, in addition to those for subscriptions.
 const BASE_PEER_STREAMS: usize = 1024;
 
-/// Serves other nodes until `close`.
+/// Serves other nodes until `close` is cancelled.
 pub(super) fn serve(
     listener: TcpListener,
     node: &Node,
@@ -78,7 +78,8 @@ pub(super) fn serve(
     )
 }
 
-/// Maximum concurrent streams on a peer connection. Each remote subscription uses one to watch lanes and one to read.
+/// Maximum concurrent HTTP/2 streams on a peer connection. Each remote subscription uses one to watch lanes and one to
+/// read.
 fn max_peer_streams(config: &NodeConfig) -> u32 {
     let streams = config.limits.subscribers.saturating_mul(2).saturating_add(BASE_PEER_STREAMS);
     u32::try_from(streams).unwrap_or(u32::MAX)

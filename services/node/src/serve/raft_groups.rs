@@ -54,7 +54,7 @@ impl RaftGroups {
         tls: NodeTls,
         clock: Arc<dyn Clock>,
     ) -> Result<(Self, Node, RegionAgent), ServeError> {
-        // A channel stays on the runtime that created it, so Raft must be the first to create channels from this
+        // A gRPC channel stays on the runtime that created it, so Raft must be the first to create channels from this
         // dialer.
         let link_dialer = PeerDialer::new(&config, &local_node, tls.outbound());
         let on_fatal: FatalHandler = Arc::new(|message| fatal(message));
@@ -67,7 +67,7 @@ impl RaftGroups {
         let catalog = group.handle();
         // Placement has its own channels, so that its urgent messages do not queue behind the catalog's.
         let placement_dialer = PeerDialer::new(&config, &local_node, tls.outbound());
-        // Reads have their own channels too, so that they delay neither group. Greetings also use these.
+        // Client reads and greetings use a third dialer, so that they delay neither Raft group.
         let read_dialer =
             PeerDialer::with_timeout(&config, &local_node, tls.outbound(), READ_CONNECT_TIMEOUT);
         let home = local_origin(&config, &catalog.state());
@@ -77,7 +77,7 @@ impl RaftGroups {
             match PlacementGroup::start(placement_config, placement_dialer.clone(), on_fatal).await {
                 Ok(placement) => placement,
                 Err(error) => {
-                    // RocksDB aborts a process that exits with its files open.
+                    // Close the catalog first, because RocksDB aborts a process that exits with its files open.
                     group.close().await;
                     return Err(error.into());
                 }
@@ -163,7 +163,8 @@ impl RaftGroups {
             let founders = plan.founders.iter().map(|founder| (founder.id, founder.peer_address.clone()));
             self.tasks.spawn(announce_cluster(founders.collect(), catalog.clone()));
         }
-        // First, because a region that has skipped a transaction admits a node by its reported level.
+        // Report the feature level before joining, because a region that has skipped a transaction admits nodes by
+        // their reported level.
         self.tasks.spawn(report_feature_level(node.local_node.node, catalog.clone(), clock.clone()));
         wait_reason.set(Some(format!("waiting for a majority of the nodes of region {region}")));
         join_region(&plan, &node.local_node, catalog, &placement).await?;
@@ -171,12 +172,12 @@ impl RaftGroups {
         Ok(())
     }
 
-    /// Stops the background tasks. The groups keep responding until they are closed.
+    /// Stops the background tasks. The Raft groups keep responding until they are closed.
     pub async fn stop_tasks(&mut self) {
         self.tasks.shutdown().await;
     }
 
-    /// Closes both groups' logs.
+    /// Closes the logs of both Raft groups.
     pub async fn close(self) {
         self.placement.close().await;
         self.catalog.close().await;

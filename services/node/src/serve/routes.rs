@@ -69,7 +69,7 @@ pub async fn routes(admin: &Admin) -> Result<(Routes, Health), tonic_reflection:
         tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(CLIENT_DESCRIPTORS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-            // Otherwise each of the two reflection versions would list only itself.
+            // Register both reflection versions explicitly, because by default each would list only itself.
             .include_reflection_service(false)
             .register_encoded_file_descriptor_set(tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET)
             .register_encoded_file_descriptor_set(tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET)

@@ -13,8 +13,8 @@ use crate::data_dir::DataDir;
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Runs `node` on a new runtime with `workers` threads (0 means one per CPU), then drops all its tasks and releases the
-/// data directory. Blocks the calling thread.
+/// Runs `run_node` on a new runtime with `workers` threads (0 means one per CPU), then drops all its tasks and releases
+/// the data directory. Blocks the calling thread.
 pub(super) fn run(
     workers: usize,
     data_dir: DataDir,
@@ -30,7 +30,7 @@ pub(super) fn run(
 
     let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
-    // Threads outside the runtime, such as those that compute digests, finish their current step before they drop the volume.
+    // Wait for threads outside the runtime, such as those that compute digests, to release the volume.
     while Arc::strong_count(&data_dir.disk) > 1 {
         if Instant::now() >= deadline {
             tracing::error!(

@@ -208,7 +208,8 @@ fn log_recovery(recovered: &Recovered) {
     }
 }
 
-/// Spawns a task that writes small rounds directly on the runtime's threads. See [`WriterHandle::set_inline_writer`].
+/// Spawns a task that performs small volume writes directly on the runtime's threads. See
+/// [`WriterHandle::set_inline_writer`].
 fn spawn_inline_writer(writer: &WriterHandle) {
     let wakeup = Arc::new(Notify::new());
     writer.set_inline_writer({
@@ -219,7 +220,7 @@ fn spawn_inline_writer(writer: &WriterHandle) {
     tokio::spawn(async move {
         loop {
             wakeup.notified().await;
-            // Let other ready tasks run first, so that their writes join the same round.
+            // Let other ready tasks run first, so that their frames share one write and fsync.
             tokio::task::yield_now().await;
             if !writer.write_inline() {
                 return;

@@ -25,7 +25,8 @@ use tonic::body::Body;
 
 use crate::config::NodeConfig;
 
-/// Clients wait for this long plus `cluster.founding_delay` before they are rejected. A normal start rejects none.
+/// A joining node starts rejecting clients after this delay plus `cluster.founding_delay`, which is longer than a
+/// normal start.
 const REJECT_DELAY: Duration = Duration::from_secs(3);
 
 /// The reason that the node is still waiting to join, if it is. Clones share the value.

@@ -54,7 +54,7 @@ pub(super) fn exporter(
     built.map_err(|error| error.to_string())
 }
 
-/// Dials the collector.
+/// Builds the dialer for the collector, with TLS if its URL is `https://`.
 fn dialer(address: &Uri, ca: Option<PathBuf>, timeout: Duration) -> Result<HttpDialer, String> {
     let files = TlsFiles { ca, ..TlsFiles::default() };
     let is_encrypted = address.scheme_str() == Some("https");

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 /// Minimum interval between reports, so that a long collector outage does not flood the log.
 const REPORT_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Counts losses and decides when to report them.
+/// Counts lost spans or untraced batches, and decides when to log them.
 #[derive(Debug, Default)]
 pub(super) struct LossReporter {
     unreported: u64,
@@ -27,7 +27,7 @@ impl LossReporter {
         Some(std::mem::take(&mut self.unreported))
     }
 
-    /// Records a success. If that ends a reported outage, returns the losses since the last report.
+    /// Records a successful export. If that ends a reported outage, returns the losses since the last report.
     pub fn record_recovery(&mut self) -> Option<u64> {
         std::mem::take(&mut self.is_ongoing).then(|| std::mem::take(&mut self.unreported))
     }

@@ -39,7 +39,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Applies the `OTEL_…` environment variables to the configuration.
 pub fn apply_env_overrides(config: NodeConfig) -> NodeConfig {
-    // If tracing was not requested, the variables are meant for other programs.
+    // Warn only if tracing was requested, because otherwise the `OTEL_…` variables are meant for other programs.
     let is_requested = config.telemetry.traces
         || std::env::var("OTEL_TRACES_EXPORTER").is_ok_and(|name| name.trim() == "otlp");
     let (telemetry, warnings) = config.telemetry.with_env_overrides(|name| std::env::var(name).ok());
@@ -80,12 +80,12 @@ impl Telemetry {
         }
     }
 
-    /// The sink to which the steps of batches are reported.
+    /// The sink to which each processing step of a batch (publish, commit, mirror, deliver) is reported.
     pub fn traces(&self) -> MaybeTraces {
         self.0.as_ref().map(|pipeline| pipeline.queue.clone() as _)
     }
 
-    /// Exports the remaining spans, waiting at most [`FLUSH_TIMEOUT`].
+    /// Exports the remaining spans, waiting at most [`SPAN_FLUSH_TIMEOUT`].
     pub async fn stop(self) {
         let Some(Pipeline { queue, thread, provider }) = self.0 else { return };
         queue.close();
@@ -189,7 +189,8 @@ impl Observer {
     }
 }
 
-/// Returns the first sampled events of a step. Decoding errors are ignored, because the batch's readers report them.
+/// Returns up to `MAX_SPAN_LINKS` sampled events from the step's batch. Decoding errors are ignored, because the
+/// batch's readers report them.
 fn sampled_events(step: &CompletedStep) -> Vec<SampledEvent> {
     let is_in_step = |index: u32, time| {
         Offset(step.base.0.saturating_add(index.into())) >= step.from

@@ -14,7 +14,7 @@ use crate::config::MAX_TRACE_QUEUE_BYTES;
 
 const MAX_QUEUED_STEPS: usize = 4096;
 
-/// The sending half of the queue.
+/// The sending half of the queue of batches to inspect for sampled events.
 pub(super) struct StepQueue {
     /// `None` once the queue is closed.
     steps: RwLock<Option<SyncSender<CompletedStep>>>,
@@ -23,7 +23,7 @@ pub(super) struct StepQueue {
     untraced: AtomicU64,
 }
 
-/// The receiving half of the queue.
+/// The receiving half of a [`StepQueue`].
 pub(super) struct StepReceiver {
     queue: Arc<StepQueue>,
     steps: Receiver<CompletedStep>,
@@ -40,7 +40,7 @@ impl StepQueue {
         (queue.clone(), StepReceiver { queue, steps })
     }
 
-    /// Rejects further steps. Queued steps are still processed.
+    /// Closes the queue to new batch steps. Those already queued are still processed.
     pub fn close(&self) {
         *self.steps.write() = None;
     }

@@ -9,7 +9,7 @@ use opentelemetry::trace::{
 /// Maximum number of events that a batch's span links to.
 pub(super) const MAX_SPAN_LINKS: usize = 128;
 
-/// The names that correspond to a lane's ids.
+/// The stream and region names for a lane's numeric ids.
 pub(super) struct LaneNames {
     /// The stream's name.
     pub stream: String,

@@ -298,7 +298,7 @@ async fn allows_everything_when_auth_is_disabled() {
     let identity = anonymous.who_am_i().await.unwrap();
     assert_eq!(identity, v1::WhoAmIResponse { tenant: "default".into(), ..v1::WhoAmIResponse::default() });
     anonymous.create_stream("orders", with_partitions(1)).await.unwrap();
-    // This allows owners to be set up before authentication is enabled.
+    // Managing access works without authentication, so that owners can be set up before it is enabled.
     assert!(anonymous.create_grant(grant("user:ada@example.com", "owner", "cluster")).await.unwrap());
     assert!(!anonymous.create_api_key("user:ada@example.com", 0).await.unwrap().secret.is_empty());
 }
@@ -406,7 +406,7 @@ async fn exposed_admin_listener_requires_key_except_for_health() {
     let node = TestNode::start_with(|config| {
         config.auth.required = true;
         config.listen.insecure_non_loopback = true;
-        // A loopback address that the node does not treat as one.
+        // Use the IPv6-mapped loopback address, which the node treats as non-loopback.
         config.listen.admin.set_ip(Ipv4Addr::LOCALHOST.to_ipv6_mapped().into());
     })
     .await;

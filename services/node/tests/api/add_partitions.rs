@@ -107,7 +107,7 @@ async fn reused_sequence_with_new_events_is_not_a_retry() {
     assert_eq!(total_events(&node, 8).await, 2);
 }
 
-/// The keys shared the only partition before the increase, but are now spread over several.
+/// The event keys share one partition before the partition increase, and are spread over several after it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn split_keys_allow_retry_but_reject_new_publish() {
     let node = TestNode::start().await;
@@ -172,8 +172,8 @@ async fn rejects_stale_partition_count_unless_duplicate() {
 const KEYS: usize = 24;
 const ROUNDS_PER_COUNT: usize = 5;
 
-/// Creates stream `a` and takes it through each partition count in `counts`. At each count, publishes several rounds of
-/// one event per key, with the round number as its value. Returns a client and the number of events.
+/// Creates stream `a` and raises it through each of `partition_counts`. At each count, publishes several events per
+/// key, with increasing numbers as values. Returns a client and the number of events.
 async fn create_backlog(node: &TestNode, counts: &[u32]) -> (meridian_sdk::Client, usize) {
     node.create_stream("a", counts[0]).await;
     for (step, &count) in counts.iter().enumerate() {
@@ -186,7 +186,7 @@ async fn create_backlog(node: &TestNode, counts: &[u32]) -> (meridian_sdk::Clien
 
 async fn increase_and_publish(node: &TestNode, step: usize, count: u32) {
     increase_partitions(node, "a", count).await;
-    // Between lanes, the order is only as exact as the clock.
+    // Sleep so that timestamps differ, because events in different lanes are ordered only by the clock.
     tokio::time::sleep(Duration::from_millis(5)).await;
     for round in step * ROUNDS_PER_COUNT..(step + 1) * ROUNDS_PER_COUNT {
         let events = (0..KEYS).map(|key| keyed_event(&format!("key{key}"), &round.to_string())).collect();
@@ -194,7 +194,7 @@ async fn increase_and_publish(node: &TestNode, step: usize, count: u32) {
     }
 }
 
-/// Tracks the next expected round of each key.
+/// Tracks the next expected value of each event key.
 #[derive(Default)]
 struct KeyOrderChecker(BTreeMap<Option<Bytes>, usize>);
 
@@ -270,8 +270,8 @@ async fn group_spreads_new_partitions_after_committing_backlog() {
     }
 }
 
-/// Checks a member's events until the group has handled `events` in total, and the member's partition count is one of
-/// `shares`.
+/// Checks a member's events until the group has handled `events` in total, and the member's partition count is in
+/// `allowed_partition_counts`.
 async fn consume_until(
     member: &mut GroupConsumer,
     rounds: &Mutex<KeyOrderChecker>,
@@ -302,7 +302,8 @@ async fn running_group_preserves_key_order_and_rebalances() {
     };
     tokio::time::timeout(TEST_TIMEOUT, shared).await.expect("both members have two partitions");
 
-    // Only one member reads meanwhile. It must not get keys whose earlier events wait for the other.
+    // Only the fast member reads while partitions are added. It must not get a key whose earlier events the slow
+    // member has not read.
     let publish = async {
         for (step, count) in [(1, 4), (2, 6), (3, 8), (4, 9)] {
             increase_and_publish(&node, step, count).await;

@@ -323,7 +323,7 @@ async fn records_and_aggregates_rejections() {
         node.events().publish_batches(with_key(batches, &ungranted_key)).await.unwrap().into_inner();
     responses.message().await.unwrap().expect("an answer");
 
-    // So are rejections of cluster operations.
+    // Rejected cluster operations are also audited.
     let drained = with_key(v1::DrainNodeRequest { node: 1, undo: true }, &ungranted_key);
     call(&node, "ClusterService/DrainNode", drained).await.unwrap_err();
 
@@ -332,7 +332,7 @@ async fn records_and_aggregates_rejections() {
         events.into_iter().filter(|event| event.stage == AuditStage::Refused).collect()
     };
     wait_until("the first of each kind is there", async || rejections(&node).await.len() >= 4).await;
-    // Pending counts are flushed when the node stops.
+    // Restart the node, because stopping flushes the pending rejection counts.
     node.request_stop();
     node.wait_stopped().await;
     node.restart().await;
@@ -452,7 +452,7 @@ async fn records_admin_listener_rejections() {
     let node = TestNode::start_with(|config| {
         config.auth.required = true;
         config.listen.insecure_non_loopback = true;
-        // A loopback address that the node does not treat as one.
+        // Use the IPv6-mapped loopback address, which the node treats as non-loopback.
         config.listen.admin.set_ip(std::net::Ipv4Addr::LOCALHOST.to_ipv6_mapped().into());
     })
     .await;

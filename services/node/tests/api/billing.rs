@@ -287,7 +287,7 @@ async fn does_not_seal_unmirrored_usage() {
             rpc!(caller, get_invoice, GetInvoiceRequest { invoice: current_invoice("acme") }).unwrap();
         response.invoice.unwrap().cut.unwrap().lanes.iter().map(|lane| lane.end).sum::<u64>()
     };
-    // The first increase may come from eu's last frames.
+    // Wait for two increases, because the first may come from the stopped region's last usage frames.
     for _ in 0..2 {
         let before = frames().await;
         wait_until("us writes usage", async || frames().await > before).await;

@@ -37,7 +37,7 @@ impl TestCluster {
         [0, 1, 2].map(|listener| format!("127.0.0.1:{}", self.ports[3 * (slot - 1) + listener]))
     }
 
-    /// Node `id` at the addresses of `slot`, with a freshly formatted disk.
+    /// Creates node `id` at the addresses of `slot`, with a freshly formatted disk.
     fn format(&self, id: usize, slot: usize) -> Node {
         let founder = |id: usize| {
             let [client, peer, _] = self.addresses(id);
@@ -160,7 +160,7 @@ async fn wiped_founder_does_not_bootstrap_while_cluster_runs() {
     let mut wiped = cluster.format(1, 1);
     wiped.start();
     assert!(!wiped.is_ready_within(wiped.config.cluster.founding_delay.get() * 2).await);
-    // This would fail if the node had bootstrapped a second cluster.
+    // Stopping would fail if the wiped node had bootstrapped a second cluster.
     wiped.stop().await;
     added.stop().await;
 }

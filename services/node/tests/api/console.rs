@@ -31,7 +31,7 @@ struct Browser {
     http: Client<HttpConnector, Body>,
     /// Address of the admin listener.
     address: String,
-    /// Sent with every request.
+    /// Headers sent with every request.
     headers: Vec<(HeaderName, String)>,
 }
 
@@ -352,7 +352,7 @@ async fn exposed_console_serves_pages_and_requires_login() {
     let node = TestNode::start_with(|config| {
         config.auth.required = true;
         config.listen.insecure_non_loopback = true;
-        // A loopback address that the node does not treat as one.
+        // Use the IPv6-mapped loopback address, which the node treats as non-loopback.
         config.listen.admin.set_ip(Ipv4Addr::LOCALHOST.to_ipv6_mapped().into());
     })
     .await;
@@ -370,7 +370,7 @@ async fn exposed_console_serves_pages_and_requires_login() {
     assert_eq!(owner.get("/metrics").await.0, StatusCode::UNAUTHORIZED, "a scraper shows its key");
 }
 
-/// Far more data than the socket buffers and the reader's credit can hold.
+/// Enough events to far exceed the socket buffers and the reader's flow-control credit.
 const EVENTS: usize = 800;
 const EVENT_BYTES: usize = 100_000;
 

@@ -24,14 +24,14 @@ async fn create_group(node: &TestNode, stream: &str, scope: v1::GroupScope) {
         .await;
 }
 
-/// Returns whether the setting changed.
+/// Sets the group's deletion protection, and returns whether it changed.
 async fn set_protection(node: &TestNode, stream: &str, deletion_protection: Option<bool>) -> bool {
     let (stream, group) = (Some(stream_ref(stream)), GROUP.into());
     let request = v1::UpdateGroupRequest { stream, group, deletion_protection, ..Default::default() };
     groups(node).update_group(request).await.unwrap().into_inner().changed
 }
 
-/// Returns `None` if the group cannot be read.
+/// Whether the group has deletion protection, or `None` if the group cannot be read.
 async fn is_protected(node: &TestNode, stream: &str) -> Option<bool> {
     let request = v1::GetGroupRequest { stream: Some(stream_ref(stream)), group: GROUP.into() };
     Some(groups(node).get_group(request).await.ok()?.into_inner().group?.deletion_protection)

@@ -56,7 +56,7 @@ async fn drain_completes_in_flight_and_rejects_new_requests() {
             }
         }));
     }
-    // A stream of batches that the client never closes.
+    // Also publish on a streaming call that the client never closes.
     let (requests, outgoing) = tokio::sync::mpsc::channel(64);
     let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
     let mut responses = events(node.connect()).publish_batches(outgoing).await.unwrap().into_inner();
@@ -91,7 +91,7 @@ async fn drain_completes_in_flight_and_rejects_new_requests() {
             }
         }
     });
-    // A subscriber.
+    // Also keep a subscription open.
     let start =
         v1::SubscribeStart { stream: Some(stream_ref("a")), credit_bytes: 1 << 30, ..Default::default() };
     let start = v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Start(start)) };

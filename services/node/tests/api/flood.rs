@@ -79,7 +79,7 @@ fn start_request(from: From, credit_bytes: u64) -> v1::SubscribeRequest {
     v1::SubscribeRequest { request: Some(RequestKind::Start(start)) }
 }
 
-/// A complete request whose stream is never closed holds its budget only for a limited time.
+/// A complete request whose HTTP/2 stream is never closed releases its memory budget after a timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unfinished_publish_releases_its_budget() {
     let node = small_node().await;
@@ -128,7 +128,7 @@ fn resident_bytes() -> u64 {
     line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() << 10
 }
 
-/// An idle stream must not keep the memory of the largest message that it once carried.
+/// An idle gRPC stream must not keep the memory of the largest message that it once carried.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_streams_release_large_buffers() {
     const STREAMS: usize = 64;
@@ -155,8 +155,8 @@ async fn idle_streams_release_large_buffers() {
     wait_until("no room is theirs", async || node.metric(REQUEST_BYTES_METRIC).await == 0).await;
 }
 
-/// Simulates a client that sends each event as its own batch while the disk is slow. Each batch is a separate frame,
-/// and most wait in HTTP/2's windows.
+/// Simulates a client that sends each event as its own batch while the disk is slow, so that many small HTTP/2 frames
+/// wait in the flow-control window.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn accepts_many_small_batches_on_one_connection() {
     const BATCHES: usize = 8000;
@@ -188,7 +188,7 @@ async fn accepts_many_small_batches_on_one_connection() {
     assert_eq!(node.end_offset(STREAM, 0).await, BATCHES as u64 + 1, "each was stored");
 }
 
-/// Subscriptions and admin calls keep working while publishes use the whole budget.
+/// Subscriptions and admin calls keep working while publishes use all of `publish_bytes_in_flight`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_budget_blocks_only_publishers() {
     let node = small_node().await;
@@ -198,7 +198,7 @@ async fn full_budget_blocks_only_publishers() {
     requests.send(start_request(From::Earliest(v1::Earliest {}), 0)).await.unwrap();
     let outgoing = tokio_stream::wrappers::ReceiverStream::new(outgoing);
     let mut responses = node.events().subscribe(outgoing).await.unwrap().into_inner();
-    // Announce two messages that together use the whole budget.
+    // Send only the length prefixes of two messages that together use the whole publish memory budget.
     let mut announced = vec![0];
     announced.extend_from_slice(&(8 * MIB as u32 - 64 * 1024).to_be_bytes());
     let announced = Bytes::from(announced);

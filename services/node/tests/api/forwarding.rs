@@ -114,7 +114,7 @@ async fn client_reaches_all_regions_through_one_address() {
         report.agree && report.events == 100
     })
     .await;
-    // Any one of several nodes may respond. An unknown node is a final error.
+    // When a call names several nodes, any of them may respond. Naming an unknown node fails without retries.
     assert_eq!(admin.at([2, 1].map(NodeId)).list_shards().await.unwrap().region, "eu");
     let unknown = admin.at([NodeId(7)]).lag().await;
     assert!(

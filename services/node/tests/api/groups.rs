@@ -28,7 +28,7 @@ fn join_request(member: &str) -> v1::HeartbeatRequest {
         stream: Some(stream_ref("a")),
         group: GROUP.into(),
         member: member.into(),
-        // Longer than a failover to another region takes.
+        // The session timeout must be longer than a failover to another region takes.
         session_timeout_ms: 60_000,
         ..v1::HeartbeatRequest::default()
     }
@@ -287,7 +287,7 @@ async fn global_group_created_by_member_spans_regions() {
 
     let joined = heartbeat(&us, global("mails", "m")).await.unwrap();
     assert_eq!(joined.partitions.len(), 2);
-    // The group's record from us may not have been mirrored yet.
+    // This must work even if the group's record has not yet been mirrored from region `us`.
     let standby = heartbeat(&eu, global("mails", "n")).await.unwrap();
     assert_eq!((standby.active_region.as_str(), standby.partitions.len()), ("us", 0));
 
@@ -355,7 +355,7 @@ async fn describe(node: &TestNode, group: &str) -> v1::Group {
     groups(node).get_group(request).await.unwrap().into_inner().group.unwrap()
 }
 
-/// Returns whether the scope changed.
+/// Sets the group's scope, and returns whether it changed.
 async fn set_scope(node: &TestNode, scope: v1::GroupScope) -> Result<bool, ApiError> {
     let mut request =
         v1::UpdateGroupRequest { stream: Some(stream_ref("a")), group: GROUP.into(), ..Default::default() };
@@ -375,7 +375,8 @@ async fn promoted_group_fails_over_without_skipping() {
         [0; 0]
     );
 
-    // eu's own group gets a higher term than the one in us.
+    // Create and reset a group in `eu`, so that its term (ownership generation) is higher than that of the group in
+    // `us`.
     let create =
         v1::CreateGroupRequest { stream: Some(stream_ref("a")), group: GROUP.into(), ..Default::default() };
     wait_until("eu has its own group", async || groups(&eu).create_group(create.clone()).await.is_ok()).await;
@@ -436,13 +437,13 @@ async fn only_members_of_global_groups_fail_over_to_another_region() {
     })
     .await;
     let _global = connect(TEST_TIMEOUT).group_consumer("a", "mails", GroupOptions::default()).await.unwrap();
-    // A static member's last heartbeat does not leave the group, so it would create the group in eu.
+    // Use a static member, because its final heartbeat does not leave the group and so could create the group in `eu`.
     let options = || GroupOptions::default().instance("pod").session_timeout(Duration::from_secs(2));
     let regional = connect(TEST_TIMEOUT).group_consumer("a", GROUP, options()).await.unwrap();
 
     us.request_stop();
     us.wait_stopped().await;
-    // Closing cannot reach the group, which it may or may not report.
+    // Ignore the result, because the group's region is down.
     let _ = regional.close().await;
     let restarted = connect(Duration::from_secs(1)).group_consumer("a", GROUP, options()).await;
     assert!(restarted.is_err(), "a restarted member must not create the group in eu");

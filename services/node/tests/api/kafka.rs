@@ -97,7 +97,7 @@ async fn gap_is_fetched_remotely_or_reported() {
     };
     let mut nodes = TestNode::start_regions(&["us", "eu", "ap"], settings).await;
     let (mut ap, mut eu, mut us) = (nodes.pop().unwrap(), nodes.pop().unwrap(), nodes.pop().unwrap());
-    // Region us retains only the last event, and the others retain everything.
+    // Region `us` retains only the last event, and the other regions retain everything.
     let unlimited = v1::RegionRetention { retention_ms: None, retention_bytes: Some(1 << 30) };
     let region_retention = ["eu", "ap"].map(|name| (name.to_owned(), unlimited)).into();
     create(&us, v1::StreamSettings { retention_bytes: Some(1), region_retention, ..Default::default() })
@@ -155,7 +155,7 @@ async fn unknown_names_do_not_wait_for_a_catalog_without_a_majority() {
     let response = KafkaClient::connect(&eu).await.call(9, request).await;
     let errors: Vec<i16> = response.topics.iter().map(|topic| topic.error_code).collect();
     assert_eq!(errors, [0, ResponseError::UnknownTopicOrPartition.code()]);
-    // The error is final while the node's read lease lasts, and retriable after that.
+    // "Stream not found" is final while the node's catalog read lease lasts. After that, the error is retriable.
     wait_until("a publish to an unknown stream fails at once, and can be retried", async || {
         let start = Instant::now();
         let reason = eu.publish(publish_request("none", vec![value_event("x")])).await.unwrap_err().reason;

@@ -52,7 +52,7 @@ async fn connect_as_service(node: &TestNode, name: &str, resource: &str) -> Kafk
     connect(node, &create_service(&owner_admin(node), name, &[("consumer", resource)]).await).await
 }
 
-/// Joins the group `app`. Version 3 needs no second request for a member id.
+/// Joins the group `app` with JoinGroup version 3, which needs no second request for a member id.
 async fn join(client: &mut KafkaClient, topic: &'static str) -> JoinGroupResponse {
     let mut metadata = BytesMut::new();
     metadata.put_i16(0);

@@ -94,7 +94,7 @@ async fn reads_latest_per_key_then_new_events() {
         (entry("1", Some("old")), entry("2", Some("b")), entry("3", Some("c")), entry("1", Some("a")));
     publish(us, &[old, b.clone(), keyless.clone(), c, a]).await;
     publish(us, &[entry("3", None)]).await;
-    // The regions share one clock here, with millisecond resolution.
+    // Sleep so that the next event gets a later timestamp: both regions share one millisecond clock.
     tokio::time::sleep(Duration::from_millis(5)).await;
     let newer = entry("1", Some("from eu"));
     publish(eu, std::slice::from_ref(&newer)).await;
@@ -169,7 +169,7 @@ async fn reports_gap_when_trim_may_drop_tombstone() {
     };
     assert_eq!((gap.lane, gap.first, gap.next), (Some(trimmed.into()), 0, 1));
 
-    // Once no older event survives, the table is exact again.
+    // Once the key's older event is trimmed too, the latest-by-key read reports no gap.
     trim_first_event(2).await;
     assert_eq!(Reader::open(us, "a", None, Format::Events).await.read_until_caught_up().await.0, [surviving]);
 }

@@ -22,13 +22,14 @@ fn admin(node: &TestNode) -> Admin {
     Client::connect(endpoints, ClientOptions::default()).unwrap().admin()
 }
 
-/// Starts metering and waits until every shard has been read.
+/// Starts metering and waits until every shard's usage has been measured.
 async fn start_metering(admin: &Admin) {
     wait_until("metering begins", async || admin.start_metering(WINDOW).await.is_ok()).await;
     wait_until_sealed(admin).await;
 }
 
-/// Waits until the current and the next window are sealed in all regions, so that all usage so far has been reported.
+/// Waits until the current and next metering windows are sealed in all regions, so that all usage so far has been
+/// reported.
 async fn wait_until_sealed(admin: &Admin) {
     let through = MidMonthClock.now().0 + 1000;
     wait_until("the windows are sealed", async || {
@@ -201,7 +202,7 @@ async fn restart_neither_loses_nor_duplicates_usage() {
     let us = admin(&nodes[0]);
     start_metering(&us).await;
     nodes[0].create_stream("orders", 1).await;
-    // No second region has the last report, so the next start sends it again.
+    // Stop the second region, so that the first must save its last usage report and resend it after restarting.
     nodes[1].request_stop();
     nodes[1].wait_stopped().await;
     nodes[0].publish_values("orders", 0, &["one", "two"]).await;
@@ -221,7 +222,7 @@ async fn restart_neither_loses_nor_duplicates_usage() {
     assert_no_alarm(&us).await;
 }
 
-/// The time of the first reading in `system/usage` that shows a lane of `bytes` bytes.
+/// The time of the first usage reading in `system/usage` that shows a lane of `bytes` bytes.
 async fn first_reading_time(node: &TestNode, bytes: u64) -> Option<u64> {
     let stream =
         Some(v1::StreamRef { tenant: "system".into(), stream: meridian_access::USAGE_STREAM.into() });

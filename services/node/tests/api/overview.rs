@@ -35,7 +35,7 @@ fn link<'a>(overview: &'a v1::GetWorldResponse, origin: &str, region: &str) -> &
     overview.links.iter().find(|link| link.origin == origin && link.region == region).unwrap()
 }
 
-/// Puts the second node into the first one's region.
+/// Moves the node of region `us-too` into region `us`.
 fn two_in_us(config: &mut NodeConfig) {
     let us = RegionName::new("us").unwrap();
     let is_second = |region: &RegionName| region.as_str() == "us-too";

@@ -93,7 +93,7 @@ async fn serves_local_shards_and_reports_others() {
     let ranges: Vec<_> = extents.lanes.iter().map(|extent| (extent.start, extent.end, extent.at)).collect();
     assert_eq!(ranges, [(0, 3, Some(3))]);
 
-    // A single replica is its own majority. Shards that the node does not lead are not confirmed.
+    // `ReadLatest` returns the same extents, because a single replica is its own majority.
     let request = v1::ReadLatestRequest { call: call.clone(), stream_id: stream.id, shards: shards.clone() };
     assert_eq!(client.read_latest(request).await.unwrap().into_inner(), extents);
 
@@ -146,7 +146,7 @@ async fn serves_local_shards_and_reports_others() {
     let result = node.cluster().digest_lanes(request).await.map(drop).map_err(api_error);
     assert_eq!(result.unwrap_err().reason, meridian_wire::Reason::InvalidArgument);
 
-    // A watch first lists the local shards, then reports the lanes of this stream that have grown.
+    // A lane watch first lists the node's shards, then reports this stream's lanes as they get new events.
     let (requests, queued) = mpsc::channel(4);
     let watch = v1::WatchLanesRequest { call, stream_id: stream.id, watch: shards, leave: vec![] };
     requests.send(watch).await.unwrap();

@@ -81,7 +81,7 @@ async fn mirroring_survives_connection_renewal() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     wait_until("eu has it all", async || nodes[1].end_offset("orders", 0).await == count).await;
-    // The link may be reconnecting at this moment.
+    // Wait, because the link may be renewing its connection at this moment.
     wait_until("the link is live", async || nodes[1].metric("meridian_link_live{source=\"us\"}").await == 1)
         .await;
     for node in &nodes {
@@ -183,7 +183,7 @@ async fn greeting_must_match_certificate() {
     let vote = v1::RaftVoteRequest { header: Some(header), ..v1::RaftVoteRequest::default() };
     rejected("vote", RaftServiceClient::new(as_node_two).vote(vote).await.map(drop));
 
-    // Foreign and plaintext clients fail at the handshake.
+    // Clients from another cluster, and plaintext clients, fail at the TLS handshake.
     let foreign = NodeName { cluster: ClusterUuid::default(), node: NodeId(2) };
     let foreign = peer_channel(&node, issue_certificate(&authority, dir, foreign));
     let plain = Endpoint::from_shared(format!("http://{}", node.config.listen.peer)).unwrap().connect_lazy();

@@ -101,7 +101,8 @@ async fn pipelined_batches_keep_their_order() {
     assert_eq!(received, expected);
 }
 
-/// No budget leaks, however many messages a call sends and however long the stream name is.
+/// A call releases all of its publish memory budget, however many messages it sends and however long the stream name
+/// is.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn long_batch_stream_releases_its_budget() {
     let node = TestNode::start_with(|config| {

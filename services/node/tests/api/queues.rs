@@ -189,7 +189,7 @@ async fn queue_resumes_after_restart_without_requests() {
     put_queue(&node, v1::QueueSettings { max_tries: 1, dead_letters: "dead".into(), ..Default::default() })
         .await;
     node.publish_values("jobs", 0, &["never settled"]).await;
-    // Longer than the node takes to stop.
+    // The lease must last longer than the node takes to stop.
     receive_one(&node, v1::ReceiveRequest { lease_ms: 5_000, ..receive_request("a") }).await;
     node.request_stop();
     node.wait_stopped().await;
@@ -251,7 +251,7 @@ async fn failed_jobs_are_dead_lettered_once_and_redriven() {
     for tries in 1..=2 {
         let mut leased = receive_one(&node, receive_request("a")).await;
         if value(&leased) == b"impossible" {
-            // This job arrived first, while the failing one waits for its retry.
+            // The `impossible` job was delivered first, because the failing job is waiting for its retry.
             settle(queues(&node), &leased, Outcome::Reject("no such customer".into())).await.unwrap();
             leased = receive_one(&node, receive_request("a")).await;
         }
@@ -300,7 +300,7 @@ async fn failed_jobs_are_dead_lettered_once_and_redriven() {
     assert_eq!(state_at(&node, 0).await, State::Done);
 }
 
-/// Returns the number of events redriven and the number no longer retained.
+/// Redrives the queue's dead letters. Returns the number of events redriven and the number no longer retained.
 async fn redrive(node: &TestNode, call_id: &'static str) -> (u32, u32) {
     let request = v1::RedriveRequest {
         stream: Some(stream_ref("jobs")),

@@ -254,7 +254,7 @@ async fn stalled_readers_do_not_starve_other_tenants() {
         node.publish(publish_of_size("orders", 900 * KIB)).await.unwrap();
     }
     set_quota(&admin, egress(1 << 30)).await;
-    // Each reader would hold at least one batch, which together exceeds the delivery budget.
+    // The stalled readers' batches would together exceed `delivery_bytes_in_flight`.
     let mut stuck = Vec::new();
     for _ in 0..24 {
         stuck.push(open_read(node.connect(), stream_ref("orders")).await);

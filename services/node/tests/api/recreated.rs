@@ -39,7 +39,7 @@ async fn stale_stream_id_reports_recreation() {
     assert!(error.message.contains("deleted and created again"), "{error}");
     let stale_batch = v1::PublishBatchesRequest { stream_id: old, ..batch(1) };
     assert_reason(node.publish_batch(stale_batch).await, StreamRecreated, "a batch");
-    // A client that sends no stream id gets the same error as before, with an explanation.
+    // A client that sends no stream id gets `ProducerExpired`, with a message that explains the recreation.
     let error = assert_reason(
         node.publish_batch(batch(1)).await,
         ProducerExpired,

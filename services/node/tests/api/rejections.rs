@@ -200,7 +200,8 @@ async fn rejects_oversized_events_and_batches() {
     let batch = build(Codec::None, loose_limits, &[EVENT_BYTES + 1]);
     assert_reason(node.publish_batch(batch_request(STREAM, 0, batch)).await, EventTooLarge, "in a batch");
 
-    // Validation catches a batch just over the limit. One far over it is rejected before it is fully received.
+    // Test a batch just over the size limit, which validation catches, and one far over it, which is rejected while
+    // being received.
     for last in [1 << 10, EVENT_BYTES] {
         let mut sizes = vec![EVENT_BYTES; BATCH_BYTES / EVENT_BYTES];
         sizes.push(last);
@@ -467,7 +468,7 @@ async fn rejects_out_of_sequence_and_fenced_producers() {
 async fn timed_out_publish_is_stored_once() {
     let node = start_node().await;
     let id = node.init_producer().await;
-    // A value this large is written by the stalled writer thread.
+    // Use a large value, because only large writes go through the writer thread that the test stalls.
     let value = "x".repeat(100_000);
     for sequence in 0..3 {
         let request = |deadline_ms| v1::PublishRequest {
@@ -556,7 +557,7 @@ impl http_body::Body for TruncatedBody {
     }
 }
 
-/// Budget reserved for an announced message is released if the message never arrives.
+/// Publish memory budget reserved for a message's declared length is released if the message never arrives.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn incomplete_message_releases_its_budget() {
     let node = TestNode::start_with(|config| {
@@ -565,7 +566,7 @@ async fn incomplete_message_releases_its_budget() {
     .await;
     node.create_stream(STREAM, 1).await;
     let mut prefix = vec![0];
-    // With the reserve for building batches, this is half of the budget.
+    // This length, plus the reserve for building batches, is half of the publish memory budget.
     prefix.extend_from_slice(&(8 * 1024 * 1024 - 64 * 1024u32).to_be_bytes());
     prefix.resize(1000, 7);
     let mut stalled_calls = Vec::new();

@@ -1,12 +1,12 @@
-//! A disk wrapper that lets a test block the volume writer's syncs, simulating a hung disk. Small rounds written by
-//! worker threads still pass, because blocking a worker would block the test.
+//! A disk wrapper that lets a test block the volume writer's fsyncs, simulating a hung disk. Small writes made by
+//! runtime worker threads still pass, because blocking a worker would block the test.
 
 use std::sync::Arc;
 
 use meridian_storage::disk::{Disk, DiskObserver, ObservedDisk};
 use parking_lot::{Condvar, Mutex};
 
-/// Name of the thread that writes all large rounds.
+/// Name of the thread that performs all large volume writes.
 const WRITER_THREAD: &str = "volume-writer";
 
 /// Controls whether the volume writer's syncs are blocked.

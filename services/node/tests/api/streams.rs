@@ -244,7 +244,7 @@ async fn typed_settings_and_their_labels_are_the_same_setting() {
     assert_eq!(stream.effective_max_message_bytes, Some(2_000_000));
     assert_eq!(stream.effective_cleanup_policy(), v1::CleanupPolicy::Compact);
 
-    // A released client edits the labels of the settings that it has read.
+    // Act like an older client, which reads the settings and edits their labels.
     let mut edited = stream.settings.unwrap();
     assert_eq!(edited.labels.remove("kafka.max.message.bytes").unwrap(), "2000000");
     assert_eq!(edited.labels.insert("kafka.cleanup.policy".into(), "delete".into()).unwrap(), "compact");
@@ -286,7 +286,7 @@ async fn deletion_protection_lasts_until_disabled() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn update_is_visible_on_reachable_nodes_on_return() {
-    // Region ap receives each change later than the node that makes it.
+    // Add latency, so that region `ap` receives each catalog change later than the node that makes it.
     let mut nodes = TestNode::start_regions(&["us", "eu", "ap"], |config| {
         config.raft = meridian_node::config::RaftSection::default();
         let round_trip = meridian_node::config::Span::millis(100);

@@ -139,7 +139,7 @@ async fn starts_from_earliest_latest_time_or_cursor() {
     let batch = latest.next_batch().await;
     assert_eq!((batch.base_offset, values(&[batch])), (4, BTreeMap::from([(0, vec!["five".to_owned()])])));
 
-    // A time starts at the first batch with an event at or after it.
+    // A subscription from a timestamp starts at the first batch with an event at or after it.
     let mut reader = Reader::open(&node, "a", From::TimeMs(2001), AMPLE_CREDIT).await;
     let (batches, _) = reader.read_until_caught_up().await;
     assert_eq!(values(&batches)[&0], ["three", "late", "five"]);
@@ -157,7 +157,7 @@ async fn reports_batches_skipped_by_not_before() {
             node.publish(publish_request("a", vec![event])).await.unwrap();
         }
     };
-    // The first batch that reaches the time is delivered whole, and the client filters its events.
+    // A batch that straddles `not_before_ms` is delivered whole, and the client filters its events.
     let both = [1500, 3000].map(|time| v1::Event { timestamp_ms: Some(time), ..value_event("both") });
     fill(&[1000, 2000]).await;
     node.publish(publish_request("a", both.to_vec())).await.unwrap();
@@ -188,7 +188,7 @@ async fn reports_batches_skipped_by_not_before() {
     let (received, end) = summary(&mut reader).await;
     assert_eq!(received, [(2, "batch"), (6, "skipped"), (6, "batch")]);
 
-    // The filter also applies to later events, and when resuming from a cursor.
+    // The `not_before_ms` filter also applies to later events, and when resuming from a cursor.
     fill(&[2499]).await;
     assert_eq!(summary(&mut reader).await.0, [(8, "skipped")]);
     let mut reader = Reader::start(&node, start(From::Cursor(end), 2500)).await;
@@ -196,7 +196,7 @@ async fn reports_batches_skipped_by_not_before() {
     let mut reader = Reader::start(&node, start(earliest(), 3001)).await;
     assert_eq!(summary(&mut reader).await.0, [(6, "skipped"), (6, "batch"), (8, "skipped")]);
 
-    // A time after all existing events.
+    // Start at a timestamp after all existing events.
     let mut reader = Reader::start(&node, start(From::TimeMs(9000), 9000)).await;
     assert_eq!(summary(&mut reader).await.0, []);
     fill(&[8999, 9000]).await;
@@ -282,7 +282,7 @@ async fn exceeds_credit_by_at_most_one_batch() {
             reader.grant_credit(received).await;
         }
     }
-    // Overdrawn credit must be repaid, or each batch would widen the window.
+    // Overdrawn credit must be repaid, or each batch would widen the flow-control window.
     let mut reader = Reader::open(&node, "a", earliest(), 1).await;
     assert_eq!(reader.next_batch().await.batch.len() as u64, batch_bytes);
     reader.grant_credit(batch_bytes - 1).await;
@@ -397,7 +397,7 @@ async fn disconnects_stalled_reader() {
         }
     };
     assert_eq!(error.reason, SlowReader, "{error}");
-    // Its subscriber slot is free again.
+    // The disconnected reader's subscriber slot is free again.
     let mut reader = Reader::open(&node, "a", earliest(), AMPLE_CREDIT).await;
     assert_eq!(reader.read_until_caught_up().await.0.len(), 8);
     // If a reader does not even read the error, only its call is reset. Other calls on the connection continue.
@@ -420,7 +420,7 @@ async fn disconnects_stalled_reader() {
     let mut responses = opened.expect("a place");
     let mut publish_call = OpenPublishCall::open(&stalled_channel).await;
     wait_for_cut_off(&node, 2).await;
-    // The reader gets the same timeout again to read the error.
+    // Wait out the second `slow_reader` timeout, which the node allows for reading the error.
     tokio::time::sleep(2 * SLOW_READER_TIMEOUT).await;
     let status = loop {
         match responses.message().await {
@@ -467,7 +467,7 @@ fn start_request(credit_bytes: u64) -> v1::SubscribeRequest {
     v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Start(start)) }
 }
 
-/// Returns the file and offset of the only occurrence of `bytes` in the node's volume.
+/// Returns the file and byte offset of the only occurrence of `bytes` in the node's volume.
 fn find_in_volume(node: &TestNode, bytes: &[u8]) -> (PathBuf, u64) {
     let volume = node.config.file.parent().unwrap().join("volume");
     let files = std::fs::read_dir(volume).unwrap().map(|file| file.unwrap().path());

@@ -100,7 +100,7 @@ impl TestNode {
         clock: Arc<dyn Clock>,
         configure: impl Fn(&mut NodeConfig),
     ) -> Vec<Self> {
-        // Only the first call takes effect. Errors are logged so that a node that aborts the process says why.
+        // Log errors, so that a node that aborts the process says why. Repeated initialisation fails harmlessly.
         let quiet = LogSection { level: "error".to_owned(), ..LogSection::default() };
         let _ = meridian_node::log::init(&quiet);
         // Retry, because another process may take a port before the node binds it.

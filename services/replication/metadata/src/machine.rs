@@ -58,7 +58,7 @@ pub trait StateMachine: Clone + Default + Send + Sync + 'static {
     fn is_removed(&self, node: NodeId) -> bool;
 }
 
-/// Bytes that this build does not understand.
+/// The error for a command, reply or snapshot that this build cannot decode.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct UnsupportedError(pub String);

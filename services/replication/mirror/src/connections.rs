@@ -39,7 +39,7 @@ pub enum ConnectionsInput {
     Connected(ConnectionId),
     /// A connection was lost or could not be established.
     Lost(ConnectionId),
-    /// Closes the connection to this node, because the main connection has left the node's region.
+    /// Closes the extra connection to the given node, because the main connection has moved to another region.
     Retire(NodeId),
     /// A mirrored shard is ready, has stored more frames, or has faulted.
     MirrorChanged(ShardId, MirrorState),
@@ -54,7 +54,8 @@ pub enum ConnectionsInput {
         last_seq: Seq,
         /// Human-readable explanation.
         message: String,
-        /// Nodes in the source's region that hold the shard according to the source. Contains only nodes known locally.
+        /// The nodes in the source's region that store the shard, according to the source. Nodes unknown to this node
+        /// are left out.
         holders: Vec<NodeId>,
     },
     /// Timer tick, about ten times per second.
@@ -66,7 +67,7 @@ pub enum ConnectionsInput {
 pub enum ConnectionsEffect {
     /// An effect for one connection. [`LinkEffect::Reconnect`] occurs only for the main connection.
     On(ConnectionId, LinkEffect),
-    /// Connect to a node after a random delay of at most this duration.
+    /// Connect to the node after a random delay of at most the given duration.
     Open(NodeId, Duration),
     /// Close the connection to a node, or abort the attempt to open it.
     Close(NodeId),
@@ -88,7 +89,7 @@ struct Connection {
     last_progress: Timestamp,
     /// When the connection last had a shard assigned.
     last_used: Timestamp,
-    /// Number of consecutive failed attempts.
+    /// Number of consecutive failed attempts to connect.
     failures: u32,
 }
 
@@ -97,7 +98,7 @@ struct Assignment {
     connection: ConnectionId,
     /// The connection that the shard is moving to, and the earliest time to fetch it there.
     pending_move: Option<(ConnectionId, Timestamp)>,
-    /// The last holder that rejected the shard as unknown, and since when every holder has done so.
+    /// The last node that rejected the shard as unknown, and since when every node asked has done so.
     rejected_by: Option<(NodeId, Timestamp)>,
 }
 
@@ -105,13 +106,12 @@ struct Assignment {
 #[derive(Debug)]
 pub struct Connections {
     config: LinkConfig,
-    /// Offsets the choice of holder, so that the nodes of this region do not all pick the same one.
+    /// Varies the choice of source node for a shard, so that the nodes of this region do not all pick the same source.
     seed: u32,
     connections: BTreeMap<ConnectionId, Connection>,
     assignments: BTreeMap<ShardId, Assignment>,
     stall: StallClock,
     latest_time: Timestamp,
-    /// Reconnect and stall counts of evicted connections.
     evicted_counts: (u64, u64),
 }
 
@@ -131,7 +131,7 @@ impl Connections {
         }
     }
 
-    /// Handles one input and appends the resulting effects to `out`.
+    /// Handles one input and appends the resulting effects to `effects_out`.
     pub fn step(&mut self, input: ConnectionsInput, now: Timestamp, out: &mut Vec<ConnectionsEffect>) {
         self.handle_clock_regression(now);
         match input {
@@ -146,7 +146,8 @@ impl Connections {
                 }) {
                     let rejection = LinkInput::Rejected { shard, reason, last_seq, message };
                     if reason == RejectReason::UnknownShard {
-                        // The rejection may answer an earlier fetch, and the source may be serving the latest one.
+                        // Send a stop, because the rejection may answer an earlier fetch while the source serves the
+                        // latest one.
                         out.push(ConnectionsEffect::On(connection, LinkEffect::Stop(shard)));
                         self.on_unknown_shard(connection, shard, &holders, rejection, now, out);
                     } else {
@@ -182,7 +183,8 @@ impl Connections {
         connection.state = State::Open;
         connection.last_used = now;
         if id == ConnectionId::Main {
-            // This may be a different node, with fresher information about the holders.
+            // Forget earlier rejections, because the main connection may now reach a node with fresher shard
+            // locations.
             self.assignments.values_mut().for_each(|assignment| assignment.rejected_by = None);
         }
         self.step_connection(id, LinkInput::Connected, now, out);
@@ -215,7 +217,7 @@ impl Connections {
         self.return_to_main(id, now, out);
     }
 
-    /// Moves the shards that are on this connection, or moving to it, to the main connection.
+    /// Moves the shards that are on connection `id`, or moving to it, to the main connection.
     fn return_to_main(&mut self, id: ConnectionId, now: Timestamp, out: &mut Vec<ConnectionsEffect>) {
         if id == ConnectionId::Main {
             return;
@@ -254,7 +256,8 @@ impl Connections {
         }
         self.step_connection(current, LinkInput::MirrorChanged(shard, mirror), now, out);
         if !is_leader && current != ConnectionId::Main {
-            // Another node of this region mirrors the shard now, so it must not keep a connection open.
+            // Another node of this region mirrors the shard now, so stop the shard from keeping an extra connection
+            // open.
             self.reassign(shard, ConnectionId::Main, now, now, out);
         }
         self.try_finish_move(shard, now, out);
@@ -300,7 +303,7 @@ impl Connections {
             assignment.rejected_by = Some((node, since));
             return self.reassign(shard, ConnectionId::Main, retry_at, now, out);
         }
-        // If the named holders lack the shard too, this source's information is stale.
+        // The source's shard locations are stale if the nodes that it names keep rejecting the shard too.
         let is_stale =
             assignment.rejected_by.is_some_and(|(_, since)| now.0 >= since.0 + self.config.stall_ms);
         self.step_connection(id, rejection, now, out);
@@ -317,8 +320,8 @@ impl Connections {
         }
     }
 
-    /// Picks the holder to fetch a shard from. Avoids the one that last rejected it, then prefers connected holders,
-    /// then the least loaded. Returns `None` while all are in backoff.
+    /// Picks the node to fetch a shard from. Avoids the node that last rejected the shard, then prefers connected
+    /// nodes, then the least loaded. Returns `None` while all are in backoff.
     fn choose_holder(&self, shard: ShardId, holders: &[NodeId], now: Timestamp) -> Option<NodeId> {
         let rejected_by =
             self.assignments.get(&shard).and_then(|assignment| assignment.rejected_by).map(|(node, _)| node);
@@ -404,7 +407,8 @@ impl Connections {
                 self.stall.observe(shard, wait_state, connection.last_progress, now);
             }
         }
-        // The threshold is above a busy link's scheduling delays and far below the watchdog's timeout.
+        // Count waits above a fifth of `stall_ms` as stalled time. That exceeds a busy link's scheduling delays, but
+        // is far below the reconnect timeout.
         self.stall.accumulate(Duration::from_millis(self.config.stall_ms / 5), now);
     }
 
@@ -469,8 +473,8 @@ impl Connections {
         }
     }
 
-    /// Gives each open or opening connection an equal share of the credit. A surplus moves to the others only as it
-    /// becomes free, so the sum never exceeds the link's budget.
+    /// Gives each open or opening connection an equal share of the flow-control credit. One connection's surplus moves
+    /// to the others only once it is unused, so the sum never exceeds the link's budget.
     fn split_credit(&mut self, now: Timestamp, out: &mut Vec<ConnectionsEffect>) {
         let is_active = |id: ConnectionId, connection: &Connection| {
             id == ConnectionId::Main || !matches!(connection.state, State::Closed(_))

@@ -30,7 +30,7 @@ struct Fixture {
     logs: Vec<Vec<Frame>>,
     /// The nodes that hold each shard.
     holders: Vec<BTreeSet<u32>>,
-    /// If set, the holders that nodes report instead of the real ones.
+    /// If set, the node ids that sources report as storing a shard, in place of the true ids.
     holder_hints: Option<Vec<u32>>,
     sources: BTreeMap<ConnectionId, FakeSource>,
     opening: BTreeSet<NodeId>,
@@ -371,7 +371,7 @@ fn splits_credit_and_reclaims_it_from_idle_connections() {
     let ids = [ConnectionId::Main, ConnectionId::To(NodeId(2)), ConnectionId::To(NodeId(3))];
     assert_eq!(ids.map(|id| allotted(&fixture, id)), [BUDGET - 2 * (BUDGET / 3), BUDGET / 3, BUDGET / 3]);
     assert!(ids.iter().all(|id| fixture.sources[id].credit > 0), "a frame passes on any");
-    // Everything moves to the main connection's node.
+    // All shards move to the main connection's node.
     fixture.run_until_caught_up();
     fixture.holders = vec![[1].into(); 3];
     for index in [2, 3] {

@@ -3,19 +3,21 @@
 
 use meridian_types::Timestamp;
 
-/// Credit accounting in bytes. Invariant: `allotted` = granted but unused + buffered + `owed`.
+/// Flow-control credit of one connection. Invariant: `allotted_bytes` = granted but unused + buffered +
+/// `ungranted_bytes`.
 #[derive(Debug)]
 pub(crate) struct Credit {
-    /// The connection's share of the link's budget. While above `target`, it shrinks as bytes are released.
+    /// The connection's share of the link's credit budget. While above `target_bytes`, the share shrinks as bytes are
+    /// released.
     allotted: u64,
-    /// The share that the connection should have.
+    /// The share of the link's credit budget that the connection should have.
     target: u64,
     /// Credit not yet granted, accumulated until it is worth a message. Negative if the bytes buffered from an earlier
     /// connection exceed the allotment; released bytes then pay that off first.
     owed: i64,
     /// Whether the source must be asked to return its unused credit.
     needs_withdrawal: bool,
-    /// The time and size of a withdrawal request that the source has not answered.
+    /// When the source was asked to return unused credit, and how many bytes. `None` once it has answered.
     pending_withdrawal: Option<(Timestamp, u64)>,
 }
 
@@ -36,12 +38,12 @@ impl Credit {
         self.allotted
     }
 
-    /// The share that the connection should have.
+    /// The share of the link's credit budget that the connection should have, in bytes.
     pub fn target(&self) -> u64 {
         self.target
     }
 
-    /// When the unanswered withdrawal request was sent, if there is one.
+    /// When the source was asked to return unused credit, if it has not answered yet.
     pub fn withdrawal_pending_since(&self) -> Option<Timestamp> {
         self.pending_withdrawal.map(|(since, _)| since)
     }
@@ -51,7 +53,7 @@ impl Credit {
         self.pending_withdrawal = self.pending_withdrawal.map(|(since, bytes)| (since.min(now), bytes));
     }
 
-    /// Resets the granted credit when a connection opens or closes. `buffered` bytes still count until they are
+    /// Resets the granted credit when a connection opens or closes. `buffered_bytes` still count until they are
     /// durable.
     pub fn reset(&mut self, buffered: u64) {
         self.owed = to_signed(self.allotted) - to_signed(buffered);
@@ -76,7 +78,8 @@ impl Credit {
         self.needs_withdrawal = self.allotted > self.target;
     }
 
-    /// Returns the amount that the source should be asked to return, once per withdrawal.
+    /// Returns how many bytes of unused credit to ask the source to return, and marks that request as sent. `None` if
+    /// no request is due.
     pub fn take_withdrawal(&mut self, now: Timestamp) -> Option<u64> {
         if !self.needs_withdrawal || self.pending_withdrawal.is_some() {
             return None;
@@ -90,7 +93,8 @@ impl Credit {
         Some(excess)
     }
 
-    /// Records that the source returned `bytes`. It has used the rest, which is released once stored.
+    /// Records that the source returned `bytes` of credit. Credit that the source already used is released once those
+    /// frames are stored.
     pub fn on_withdrawn(&mut self, bytes: u64) {
         if let Some((_, requested)) = self.pending_withdrawal.take() {
             // The amount comes from a peer, so cap it at the request.
@@ -113,7 +117,7 @@ impl Credit {
     }
 }
 
-/// Converts a size in memory, which is always far below `i64::MAX`.
+/// Converts a byte count to `i64`. Buffer sizes are always far below `i64::MAX`.
 fn to_signed(bytes: u64) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }
@@ -133,7 +137,7 @@ mod tests {
         assert_eq!((credit.take_withdrawal(NOW), credit.take_withdrawal(NOW)), (Some(60), None), "once");
         credit.on_withdrawn(25);
         assert_eq!(credit.allotted(), 75);
-        // The source had used the rest.
+        // The source had used the credit that it did not return, and those frames are now stored.
         credit.release(50);
         assert_eq!((credit.allotted(), credit.take_owed(1)), (40, Some(15)));
         assert_eq!(credit.take_withdrawal(NOW), None);

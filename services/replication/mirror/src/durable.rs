@@ -6,7 +6,7 @@ use meridian_shard::Totals;
 use meridian_types::{LeaderEpoch, RegionName, Seq, ShardId};
 use parking_lot::{Mutex, RwLock};
 
-/// A region's report for a shard.
+/// How far another region has durably stored a shard, as that region reported.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DurableMark {
     /// The last durable seq.
@@ -50,13 +50,13 @@ struct WaiterRegistry {
 #[derive(Default)]
 pub struct DurableMarks {
     marks: RwLock<BTreeMap<ShardId, BTreeMap<RegionName, DurableMark>>>,
-    /// Locked before `marks` is read, so that no waiter misses its report.
+    /// Locked before `marks` is read, so that a new waiter cannot miss a concurrent report.
     waiters: Mutex<WaiterRegistry>,
 }
 
 impl DurableMarks {
-    /// Records a report and returns whether it was new. A report from an older leadership, or with a lower seq in the
-    /// same one, is ignored.
+    /// Records a region's durable mark and returns whether it was new. A mark from an older mirror leader, or with a
+    /// lower seq from the same leader, is ignored.
     pub fn report(&self, shard: ShardId, region: &RegionName, mark: DurableMark) -> bool {
         let is_newer = {
             let mut marks_by_shard = self.marks.write();
@@ -143,7 +143,7 @@ impl WaiterRegistry {
         self.count += 1;
         self.shards.entry(shard).or_default().insert((seq, self.last_id), waiting);
         if self.count > self.sweep_threshold.max(MIN_SWEEP_THRESHOLD) {
-            // A region may be down for days, and waiters time out long before that.
+            // Drop cancelled waiters, because a region may be down for days and they would pile up meanwhile.
             self.shards.retain(|_, waiting| {
                 waiting.retain(|_, waiting| waiting.waiter.is_waiting());
                 !waiting.is_empty()

@@ -16,14 +16,15 @@ use crate::protocol::{RejectReason, SourceMark};
 /// together.
 const CHUNK_BYTES: u64 = meridian_storage::VolumeReader::SPAN_BYTES_MAX;
 const MAX_FRAME_BYTES: u64 = (FRAME_HEADER_BYTES + FRAME_PAYLOAD_BYTES_MAX) as u64;
-/// Maximum number of reads in flight, each of a different shard. While one waits for the disk, another is copied and
-/// checked.
+/// Maximum number of reads in flight, each of a different shard, so that one read can wait for the disk while another
+/// is copied and checked.
 const MAX_CONCURRENT_READS: usize = 2;
-/// A shard that lags by fewer frames than this counts as live.
+/// A shard that lags by fewer frames than this counts as live (nearly caught up), and is read first.
 const LIVE_LAG_FRAMES: u64 = 256;
-/// Every nth catch-up read picks its shard round-robin instead of by age.
+/// Every nth read for lagging shards picks its shard round-robin instead of by oldest frame.
 const ROUND_ROBIN_PERIOD: u64 = 4;
-/// After this many consecutive live reads, a catch-up read runs. Under load, live shards would otherwise starve it.
+/// After this many consecutive reads of nearly caught-up shards, a lagging shard is read, so that it is not starved
+/// under load.
 const MAX_LIVE_STREAK: u32 = 8;
 
 /// An input to [`Feed::step`]. `fetch_id` numbers a link's fetches, so that results for an abandoned fetch can be
@@ -46,11 +47,11 @@ pub enum FeedInput {
     Stop(ShardId),
     /// The local replica has left the shard's replica set and gets no new frames.
     ReplicaRemoved(ShardId),
-    /// The mirror grants this many more bytes.
+    /// The mirror allows the source to send this many more bytes.
     Credit(u64),
-    /// The mirror asks for up to this much unused credit back.
+    /// The mirror asks the source to return up to this many bytes of unused credit.
     Withdraw(u64),
-    /// The source's mark for a shard has advanced.
+    /// The source's position (mark) in a shard has advanced.
     Advanced(ShardId, SourceMark),
     /// The result of [`FeedEffect::LookUp`]. An error describes the corruption.
     LookedUp {
@@ -66,9 +67,8 @@ pub enum FeedInput {
         /// At least one frame, unless none is readable yet.
         frames: Result<Vec<Frame>, String>,
     },
-    /// Send the marks that have advanced since they were last sent, or all marks as a heartbeat.
+    /// Send the shard positions (marks) that have advanced since they were last sent, or all of them as a heartbeat.
     SendMarks {
-        /// Whether to include unchanged marks.
         all: bool,
     },
 }
@@ -79,14 +79,14 @@ pub enum FeedEffect {
     /// Look up the chain hash at `seq`.
     LookUp {
         shard: ShardId,
-        /// To be echoed in the result.
+        /// Identifies the fetch. Echo it in [`FeedInput::LookedUp`].
         fetch_id: u64,
         seq: Seq,
     },
     /// Read frames from the local replica.
     Read {
         shard: ShardId,
-        /// To be echoed in the result.
+        /// Identifies the fetch. Echo it in [`FeedInput::Read`].
         fetch_id: u64,
         /// The first seq to read.
         from: Seq,
@@ -95,7 +95,7 @@ pub enum FeedEffect {
     },
     /// Send frames to the mirror.
     Push { shard: ShardId, frames: Vec<Frame> },
-    /// Tell the mirror that this much credit is returned.
+    /// Tell the mirror that this many bytes of credit are returned.
     Withdrawn(u64),
     /// Send the source's position in a shard.
     Mark(ShardId, SourceMark),
@@ -137,15 +137,15 @@ pub struct Feed {
     chunk_bytes: u64,
     max_frame_bytes: u64,
     fetches: BTreeMap<ShardId, ActiveFetch>,
-    /// Remaining credit in bytes; negative after a frame larger than the remainder. The mirror refunds the whole frame,
-    /// so forgetting the overdraft would permanently raise the bytes in flight.
+    /// Remaining flow-control credit, negative after a frame larger than the remainder. The overdraft is tracked
+    /// because the mirror refunds the whole frame, which would otherwise permanently raise the bytes in flight.
     credit: i64,
     last_fetch_id: u64,
     /// Requested bytes of each read in flight, by fetch ID. A shard has one read at a time, so that its frames are sent
     /// in order.
     reads: BTreeMap<u64, u64>,
-    /// Credit that the mirror wants back. The reply waits for the reads in flight, which rely on the credit they
-    /// started with, and no new read starts until then.
+    /// Bytes of credit that the mirror wants back. The reply waits for the reads in flight, because they rely on that
+    /// credit. No new read starts meanwhile.
     pending_withdrawal: Option<u64>,
     /// The round-robin position among catch-up shards (index 0) and live shards (index 1).
     last_read: [Option<ShardId>; 2],
@@ -188,7 +188,7 @@ impl Feed {
         self.fetches.keys().copied()
     }
 
-    /// Handles one input and appends the resulting effects to `out`.
+    /// Handles one input and appends the resulting effects to `effects`.
     pub fn step(&mut self, input: FeedInput, out: &mut Vec<FeedEffect>) {
         match input {
             FeedInput::Fetch { shard, from, through, chain_before, mark } => {
@@ -198,7 +198,8 @@ impl Feed {
                 self.fetches.remove(&shard);
             }
             FeedInput::ReplicaRemoved(shard) => {
-                // Without a rejection the mark would freeze, and the mirror would look caught up and never fail over.
+                // Reject the fetch. Otherwise the reported position would freeze, and the mirror would look caught up
+                // and never fail over.
                 if let Some(fetch) = self.fetches.remove(&shard) {
                     let (reason, last_seq) = (RejectReason::UnknownShard, fetch.mark.seq);
                     let message = "the shard's replica was moved off this node".into();
@@ -226,7 +227,8 @@ impl Feed {
                 self.answer_withdrawal(out);
             }
             FeedInput::SendMarks { all } => {
-                // A mark also confirms that the chain matches, so none is sent before the lookup.
+                // Skip fetches whose chain hash is unverified, because sending a mark tells the mirror that the hash
+                // matches.
                 let verified = self.fetches.iter_mut().filter(|(_, fetch)| fetch.chain_before.is_none());
                 for (&shard, fetch) in verified {
                     if all || fetch.sent_mark != fetch.mark.seq {
@@ -340,7 +342,7 @@ impl Feed {
         };
         let (expected, mark, end) = (fetch.next, fetch.mark, fetch.end());
         let contiguous = |frames: &[Frame]| is_contiguous(frames, shard, expected);
-        // The read may include frames beyond the known mark. They wait for the next mark.
+        // Drop frames beyond the source's known position. They are read again once that position advances.
         let frames = frames.map(|mut frames| {
             frames.retain(|frame| frame.header.last_seq() <= end);
             frames
@@ -376,9 +378,9 @@ impl Feed {
         }
     }
 
-    /// Picks the next live or catch-up shard to read, and returns whether it was picked round-robin. Live shards always
-    /// are. Catch-up shards go oldest first, but periodically round-robin, because one may be far older than the rest
-    /// or have a wrong clock.
+    /// Picks the next shard to read among the live (nearly caught-up) or the lagging shards, and returns whether it was
+    /// picked round-robin. Live shards always go round-robin. Lagging shards go oldest first, but periodically
+    /// round-robin, because one may be far older than the rest or have a wrong clock.
     fn next_shard(&self, live: bool) -> Option<(ShardId, bool)> {
         let last = self.last_read[usize::from(live)];
         let is_ready = |fetch: &ActiveFetch| {
@@ -397,8 +399,8 @@ impl Feed {
         next.map(|(shard, _)| (*shard, round_robin))
     }
 
-    /// Returns the size limit for one more read, if one may start. The worst case of the reads in flight is reserved,
-    /// so that all reads together overdraw by at most one frame.
+    /// Returns the byte limit for one more read, if one may start. Credit is reserved for the worst case of each read
+    /// in flight, so that all reads together exceed the credit by at most one frame.
     fn read_budget(&self) -> Option<u64> {
         if self.reads.len() >= MAX_CONCURRENT_READS || self.pending_withdrawal.is_some() {
             return None;
@@ -411,7 +413,7 @@ impl Feed {
         (remaining > 0).then_some(remaining.min(self.chunk_bytes))
     }
 
-    /// Starts the next reads. Live shards have priority but cannot starve the others.
+    /// Starts the next reads. Nearly caught-up shards have priority but cannot starve the lagging ones.
     fn start_reads(&mut self, out: &mut Vec<FeedEffect>) {
         while let Some(max_bytes) = self.read_budget() {
             let live_first = self.live_streak < MAX_LIVE_STREAK;

@@ -9,7 +9,7 @@ use crate::tests_support::{chain_at, log, mark, shard};
 struct Fixture {
     feed: Feed,
     logs: BTreeMap<ShardId, Vec<Frame>>,
-    /// Effects queued while `defer` is set.
+    /// Effects that are queued, instead of run, while `defer_effects` is set.
     deferred: Vec<FeedEffect>,
     defer: bool,
 }
@@ -248,7 +248,8 @@ fn carries_over_credit_overdraft() {
     // One frame is pushed although the credit is smaller, or it could never be sent.
     let out = fixture.step(FeedInput::Credit(100));
     assert_eq!(pushed_frames(&out), frames[..1]);
-    // The mirror refunds all it received. If the overdraft were forgotten, each round would be 988 bytes larger.
+    // The mirror refunds credit for every byte it receives. If the feed forgot its overdraft, the bytes in flight
+    // would grow by 988 with each refund.
     let mut received = 1;
     for _ in 0..30 {
         let out = fixture.step(FeedInput::Credit(frame_bytes));
@@ -328,7 +329,7 @@ fn reads_two_shards_concurrently_if_credit_allows() {
     let frames = fixture.logs[&second][..4].to_vec();
     fixture.step(FeedInput::Read { shard: second, fetch_id, frames: Ok(frames) });
     assert_eq!(reads(&fixture).iter().map(|(s, _)| *s).collect::<Vec<_>>(), [a, c], "never two of one shard");
-    // A withdrawal waits for both reads, and no new read starts until it is answered.
+    // A credit withdrawal is answered only after both reads finish, and no new read starts until then.
     let out = fixture.step(FeedInput::Withdraw(frame_bytes));
     assert!(out.is_empty());
     fixture.deferred.retain(|effect| matches!(effect, FeedEffect::Read { .. }));
@@ -426,7 +427,7 @@ fn returns_unused_credit_after_reads_finish() {
         _ => None,
     };
     assert_eq!(withdrawn(&fixture.step(FeedInput::Withdraw(frame))), Some(frame));
-    // A read relies on the credit it started with, here two frames' worth.
+    // A read keeps the credit it started with (here two frames' worth), so that credit cannot be withdrawn.
     fixture.defer = true;
     fixture.step(FeedInput::Advanced(a, mark(9)));
     assert!(fixture.step(FeedInput::Withdraw(9 * frame)).is_empty());

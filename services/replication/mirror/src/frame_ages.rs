@@ -26,7 +26,7 @@ pub struct FrameAges {
 #[derive(Clone, Copy, Debug)]
 struct Observation {
     last_seq: Seq,
-    /// The time of the preceding observation, when the frames were absent. `None` for the first observation.
+    /// When the log was last seen without these frames. `None` for the first observation.
     previous_at: Option<Timestamp>,
     /// The time when the frames were first observed.
     observed_at: Timestamp,

@@ -44,8 +44,8 @@ pub fn split_frames(mut bytes: Bytes, announced: u32) -> Result<Vec<Frame>, Fram
     Ok(frames)
 }
 
-/// Whether `frames` all belong to `shard` and are consecutive from `first`. A checkpoint may start earlier, because the
-/// mirror skips what it already has.
+/// Whether `frames` all belong to `shard` and are consecutive from `first_seq`. A checkpoint may start earlier, because
+/// the mirror skips the frames it already has.
 pub fn is_contiguous(frames: &[Frame], shard: ShardId, first: Seq) -> bool {
     let mut next = first;
     frames.iter().all(|Frame { header, .. }| {

@@ -67,9 +67,11 @@ pub(crate) struct GapFillWorkers {
 
 struct GapFillWorker {
     batches: mpsc::UnboundedSender<FrameBatch>,
-    /// Cloned into each batch that has not been appended yet.
+    /// Cloned into each batch that has not been appended yet, so that the reference count shows whether the worker is
+    /// busy.
     in_flight: Arc<()>,
-    /// When the worker got its last batch. It is retained for a while, because it caches which nodes lack frames.
+    /// When the worker got its last batch. An idle worker is kept for a while, because it caches which nodes lack
+    /// frames.
     last_used: Instant,
     task: AbortHandle,
 }
@@ -93,7 +95,7 @@ impl GapFillWorkers {
         Self { filler, workers: HashMap::new() }
     }
 
-    /// Hands frames to the mirror's leadership `epoch`. Returns false once the node is stopping.
+    /// Passes frames to the mirror for appending under leader epoch `epoch`. Returns false once the node is stopping.
     pub async fn append(&mut self, mirror: &ShardHandle, epoch: LeaderEpoch, frames: Vec<Frame>) -> bool {
         let is_busy = |worker: &GapFillWorker| Arc::strong_count(&worker.in_flight) > 1;
         let has_backlog = self.workers.get(&mirror.id).is_some_and(is_busy);
@@ -153,7 +155,8 @@ impl MissingCache {
 }
 
 impl GapFiller {
-    /// Appends frames in order. If the leadership ends, the rest is dropped and the link fetches it again.
+    /// Appends frames in order. If this node stops leading the mirror, the remaining frames are discarded and the link
+    /// fetches them again.
     async fn append_in_order(
         &self,
         mirror: &ShardHandle,
@@ -212,7 +215,8 @@ impl GapFiller {
                     search.record(source, outcome);
                 }
                 Some(SearchStep::Skip(checkpoint, unreachable_regions)) => {
-                    // Received frames count as missing until they are applied.
+                    // Wait until the frames received so far are applied, because until then they would count as
+                    // missing.
                     let previous_seq = progress.appended;
                     wait_until(&mut mirror.watch(), epoch, |progress| progress.applied >= previous_seq)
                         .await
@@ -228,7 +232,7 @@ impl GapFiller {
         }
     }
 
-    /// Queries a node, unless it was recently unreachable.
+    /// Asks `source` for the missing frames, unless that node was recently unreachable.
     async fn fetch_missing(
         &self,
         source: &Source,
@@ -260,7 +264,7 @@ impl GapFiller {
     }
 }
 
-/// Fetches the frames after the mirror's end, up to `last`, from one node and appends them.
+/// Fetches the frames after the mirror's end, up to `last_seq`, from one node and appends them.
 async fn fetch_missing(
     session: &mut Session,
     mirror: &ShardHandle,
@@ -312,7 +316,7 @@ async fn fetch_missing(
                         && wait_for_frame(&mut mirror.watch(), epoch, next.prev()).await;
                 session.send(Out::Credit(v1::LinkCredit { bytes }));
                 match dropped {
-                    // The new leader fetches the whole range again.
+                    // This node no longer leads the mirror, so stop. The new leader fetches the whole range again.
                     _ if !is_appended => break QueryOutcome::NotFound,
                     Some(_) if next > first => break QueryOutcome::Delivered,
                     Some(checkpoint) if DroppedRun::from_checkpoint(&checkpoint).is_ok() => {

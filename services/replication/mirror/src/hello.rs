@@ -101,8 +101,8 @@ impl PeerHello {
 }
 
 impl PeerHello {
-    /// Checks that the peer is in this region and serves the same incarnation. A surviving node that has not yet learnt
-    /// of a restore would lead obsolete shards and treat writable ones as mirrors.
+    /// Checks that the peer is in this region and serves the same incarnation. This matters because a node that has not
+    /// yet learnt of a region restore would lead obsolete shards and treat writable ones as mirrors.
     ///
     /// # Errors
     /// PEER_REFUSED, until both nodes have applied the restore.

@@ -26,7 +26,7 @@ pub struct LinkConfig {
     pub stall_ms: u64,
     /// Delay before a shard is fetched again from a source that is behind.
     pub retry_ms: u64,
-    /// This region's incarnation, for durable marks.
+    /// This region's incarnation, which is included in the durable marks sent to the source.
     pub hosting_incarnation: u32,
 }
 
@@ -35,14 +35,14 @@ pub struct LinkConfig {
 pub struct MirrorState {
     /// The last appended frame.
     pub appended: Seq,
-    /// The chain hash at `appended`.
+    /// The chain hash at `appended_seq`.
     pub chain: Chain,
     /// The last frame that is applied and on stable storage at a majority of this region's replicas. Zero while some
     /// applied frames are not yet stored that way.
     pub durable: Seq,
     /// The last applied frame.
     pub applied: Seq,
-    /// Totals up to `applied`.
+    /// Event and byte totals up to `applied_seq`.
     pub totals: Totals,
     /// The HLC of the last applied frame.
     pub hlc: Hlc,
@@ -50,8 +50,8 @@ pub struct MirrorState {
     pub leader_epoch: Option<LeaderEpoch>,
     /// Whether another node of this region leads the mirror and fetches the shard.
     pub is_follower: bool,
-    /// Whether the origin has stopped writing under this incarnation. No source then owes more than it has, and each
-    /// region fetches from every other.
+    /// Whether the origin has stopped writing under the shard's incarnation. If so, a source that is behind is not an
+    /// error, and each region fetches from every other.
     pub is_past_incarnation: bool,
     /// The reason why the mirror no longer accepts frames.
     pub fault: Option<ShardFault>,
@@ -97,7 +97,7 @@ pub enum LinkEffect {
         shard: ShardId,
         /// The first requested seq.
         from: Seq,
-        /// The chain hash of the frame before `from`.
+        /// The chain hash of the frame before `from_seq`.
         chain_before: Chain,
     },
     /// Grant the source this many more bytes.
@@ -108,7 +108,7 @@ pub enum LinkEffect {
     Stop(ShardId),
     /// Append frames to the mirror, under the leader epoch in which they were fetched.
     Append(ShardId, LeaderEpoch, Vec<Frame>),
-    /// Tell the source what is durable here.
+    /// Tell the source up to which frame the shard is durable in this region.
     Durable(ShardId, DurableMark),
     /// Send a ping to measure the round-trip time.
     Ping,
@@ -118,7 +118,7 @@ pub enum LinkEffect {
 
 #[derive(Debug)]
 enum FetchState {
-    /// Not to be fetched before this time.
+    /// The shard is not fetched before this time.
     Paused(Timestamp),
     /// A fetch has been sent.
     Requested {
@@ -127,9 +127,9 @@ enum FetchState {
         /// When the fetch was sent, until the source confirms that the chains match.
         pending_since: Option<Timestamp>,
     },
-    /// Not fetched again until an operator intervenes.
+    /// The shard has a fault and is not fetched again until an operator intervenes.
     Faulted,
-    /// Moving to another connection once the buffered frames are stored.
+    /// The shard moves to another connection once its buffered frames are stored.
     Moving,
 }
 
@@ -160,14 +160,14 @@ struct MirroredShard {
     source_responded: bool,
     /// Since when the source has rejected every fetch of this shard.
     rejected_since: Option<Timestamp>,
-    /// When the source last accepted a fetch. It owes frames only from then on.
+    /// When the source last accepted a fetch. The stall timeout counts from no earlier than this.
     accepted_at: Timestamp,
     /// The HLC of the source's mark when this mirror was first observed to lag.
     behind_since: Option<Hlc>,
-    /// When the source's log was seen to grow.
+    /// Records when the source's log was seen to grow, to estimate the age of missing frames.
     ages: FrameAges,
-    /// Last seq and size of each batch that is handed to the shard but not yet durable. Its credit is released once it
-    /// is.
+    /// Last seq and byte size of each batch that was passed to the shard but is not durable yet. A batch's credit is
+    /// released when it becomes durable.
     buffered: VecDeque<(Seq, u64)>,
     /// The durable seq last reported on this connection, and when.
     last_report: Option<(Seq, Timestamp)>,
@@ -187,13 +187,14 @@ impl MirroredShard {
     /// Whether the source's mark gives the full lag: the source is still reporting and is level with the origin.
     fn is_lag_known(&self) -> bool {
         let is_streaming = matches!(self.fetch, FetchState::Requested { pending_since: None, .. });
-        // No source can vouch for an origin that has stopped writing.
+        // Completeness is not required for a past incarnation, because no source can compare itself with an origin
+        // that has stopped writing.
         let is_complete = self.mark.is_some_and(|mark| mark.is_complete);
         self.state.is_follower
             || (self.source_responded && (self.state.is_past_incarnation || (is_streaming && is_complete)))
     }
 
-    /// Returns the events and bytes that the source has reported and that are missing here.
+    /// Returns the number of events and bytes by which this mirror trails the source's mark.
     fn lag(&self) -> Totals {
         let (source, local) = (self.mark.unwrap_or_default().totals, self.state.totals);
         Totals {
@@ -219,14 +220,15 @@ pub struct LinkCore {
     credit: Credit,
     faults: BTreeMap<ShardId, ShardFault>,
     last_progress: Timestamp,
-    /// When the peer last sent anything. It answers pings and repeats its marks, so silence means a broken link.
+    /// When the peer last sent anything. A healthy peer answers pings and repeats its marks, so silence means a broken
+    /// link.
     last_received: Timestamp,
     last_ping: Timestamp,
     /// The latest time observed, to detect the clock jumping back.
     latest_time: Timestamp,
     stalled: bool,
-    /// Number of stall reconnects in quick succession. Frames of one shard do not reset it: on a slow link they arrive
-    /// first on each new connection, while another shard's message is stuck behind them.
+    /// Number of stall reconnects in quick succession. Receiving frames does not reset the count, because on a slow
+    /// link one shard's frames may arrive on every new connection while another shard's message never gets through.
     consecutive_stalls: u32,
     /// When the link last connected, stalled or had its stall count reset.
     quiet_since: Timestamp,
@@ -239,8 +241,8 @@ const PING_INTERVAL_MS: u64 = 1000;
 const STALE_AFTER_MS: u64 = 3 * PING_INTERVAL_MS;
 /// Minimum interval between durable reports for a shard. A suppressed report is sent on the next tick.
 const DURABLE_REPORT_INTERVAL_MS: u64 = 10;
-/// How often the stall timeout may double, so that a link too slow for one message per `stall_ms` eventually delivers
-/// it.
+/// How many times the stall timeout may double. Doubling lets a link that needs longer than `stall_timeout_ms` for one
+/// message eventually deliver it.
 const MAX_TIMEOUT_DOUBLINGS: u32 = 4;
 
 impl LinkCore {
@@ -324,7 +326,7 @@ impl LinkCore {
         self.credit.reset(self.buffered_bytes());
         self.flush_credit(1, now, out);
         for (&shard, mirrored) in &mut self.shards {
-            // The source does not persist marks, so an idle shard must be reported again.
+            // Report every shard again, even an idle one, because the source does not persist durable marks.
             mirrored.last_report = None;
             mirrored.source_responded = false;
             mirrored.rejected_since = None;
@@ -359,7 +361,8 @@ impl LinkCore {
     /// Fetches from the mirror's end, so frames that were sent but not appended are sent again.
     fn send_fetch(shard: ShardId, mirrored: &mut MirroredShard, now: Timestamp, out: &mut Vec<LinkEffect>) {
         if mirrored.state.leader_epoch.is_none() || !mirrored.buffered.is_empty() {
-            // The mirror's end is not known while frames are still being appended.
+            // Postpone the fetch if this node does not lead the mirror, or if frames are still being appended, because
+            // the mirror's end is then unknown.
             mirrored.fetch = FetchState::Paused(now);
             return;
         }
@@ -402,8 +405,8 @@ impl LinkCore {
         let epoch_changed = state.leader_epoch != mirrored.state.leader_epoch;
         mirrored.state = state;
         if epoch_changed && !faulted {
-            // Frames handed to the previous leadership may not have been appended, and no longer count against this
-            // link. The new leadership fetches from the log's end and reports durability under its own epoch.
+            // Release the credit of frames buffered under the previous leader epoch, because they may never be
+            // appended. The new epoch fetches from the log's end and sends its own durable reports.
             self.credit.release(mirrored.buffered.drain(..).map(|(_, bytes)| bytes).sum());
             mirrored.last_report = None;
             if mirrored.state.leader_epoch.is_none() {
@@ -427,7 +430,7 @@ impl LinkCore {
                 out.push(LinkEffect::Stop(shard));
             }
             mirrored.fetch = FetchState::Faulted;
-            // The rejected frames no longer occupy memory.
+            // Release the credit of the buffered frames, because the faulted mirror has discarded them.
             self.credit.release(mirrored.buffered.drain(..).map(|(_, bytes)| bytes).sum());
         }
         while let Some(&(seq, bytes)) = mirrored.buffered.front()
@@ -463,7 +466,7 @@ impl LinkCore {
         let state = &mirrored.state;
         let should_report = match mirrored.last_report {
             Some((reported, _)) => state.durable > reported,
-            // An empty mirror reports too. Until it does, the origin cannot tell which frames only it holds.
+            // An empty mirror reports too, because until then the origin cannot tell which frames exist nowhere else.
             None => state.durable > Seq::ZERO || state.appended == Seq::ZERO,
         };
         if should_report && let Some(epoch) = state.leader_epoch {
@@ -508,8 +511,8 @@ impl LinkCore {
         }
     }
 
-    /// Removes a shard, unless it has buffered frames. Until those are stored its end is unknown and they count against
-    /// this connection.
+    /// Removes a shard from this connection. Returns `None` while it has buffered frames, because until they are stored
+    /// the mirror's end is unknown and they use this connection's credit.
     pub(crate) fn detach(&mut self, shard: ShardId) -> Option<DetachedShard> {
         let mirrored = self.shards.get(&shard).filter(|mirrored| mirrored.buffered.is_empty()).is_some();
         let mirrored = mirrored.then(|| self.shards.remove(&shard)).flatten()?;
@@ -622,7 +625,8 @@ impl LinkCore {
                 self.last_progress = now;
                 out.push(LinkEffect::Append(shard, epoch, frames));
             }
-            // Discard frames that predate the newer fetch, or whose mirror accepts none.
+            // Discard the frames and release their credit: they belong to an earlier fetch, or the mirror accepts no
+            // frames now.
             _ => self.credit.release(bytes),
         }
         self.flush_credit(self.credit.target() / 8, now, out);
@@ -651,7 +655,7 @@ impl LinkCore {
         if mark.seq > mirrored.state.durable {
             mirrored.behind_since.get_or_insert(mark.hlc);
             if was_idle {
-                // The watchdog counts from when there was something to read.
+                // Start the stall timer now, because until this mark there was nothing to read.
                 self.last_progress = self.last_progress.max(now);
             }
         }
@@ -667,12 +671,14 @@ impl LinkCore {
     ) {
         let Some(mirrored) = self.shards.get_mut(&shard) else { return };
         if matches!(mirrored.fetch, FetchState::Faulted | FetchState::Moving) {
-            // The rejection predates the stop. Fetching again would hand frames to a mirror that accepts none.
+            // Ignore the rejection of a fetch that has since been stopped, because a retry would send frames to a
+            // mirror that accepts none.
             return;
         }
         match reason.fault() {
             None if mirrored.state.is_past_incarnation && reason == RejectReason::Behind => {
-                // The source may legitimately stay behind forever.
+                // For a past incarnation the source may stay behind forever, so this rejection does not count towards
+                // a stall.
                 mirrored.source_responded = true;
                 mirrored.rejected_since = None;
                 mirrored.fetch = FetchState::Paused(Timestamp(now.0 + self.config.stall_ms));
@@ -729,7 +735,8 @@ impl LinkCore {
             });
         let no_progress = awaited_since.is_some_and(is_late);
         let peer_timed_out = now.0 >= self.last_received.0 + timeout_ms;
-        // Another node of the source's region may hold a shard that this one lacks.
+        // Reconnect if a shard has been rejected for too long, because another node of the source's region may have
+        // it.
         let rejected_too_long = self.shards.values().any(|mirrored| {
             mirrored.state.leader_epoch.is_some()
                 && mirrored.rejected_since.is_some_and(|since| now.0 >= since.0 + timeout_ms)

@@ -431,7 +431,7 @@ fn unanswered_fetch_is_a_stall() {
     let (a, b) = (log(shard(0), 1, 9, 10), log(shard(1), 1, 200, 10));
     let mut fixture = Fixture::connected(&[(&a, 9), (&b, 0)]);
     fixture.step(LinkInput::Mark(shard(1), mark(200)));
-    // The other shard keeps making progress, and this one may have nothing to read.
+    // Shard 1 keeps making progress, while the fetch of shard 0, which may have nothing to read, is never answered.
     let mut reconnected = 0;
     for i in 0..99 {
         fixture.receive_frames(&b[i..i + 1]);
@@ -592,7 +592,7 @@ fn new_leadership_refetches_from_log_end() {
     let a = log(shard(0), 1, 9, 10);
     let mut fixture = Fixture::connected(&[(&a, 0)]);
     fixture.step(LinkInput::Frames { shard: shard(0), frames: a[..4].to_vec() });
-    // Another node is elected before the frames are durable, and then this one again.
+    // Another node becomes leader before the frames are durable, and then the local node is re-elected.
     let follower_state = MirrorState { leader_epoch: None, is_follower: true, ..mirror_state(&a, 4, 2) };
     let out = fixture.step(LinkInput::MirrorChanged(shard(0), follower_state));
     assert!(out.iter().any(|effect| matches!(effect, LinkEffect::Stop(_))));
@@ -611,7 +611,8 @@ fn new_leadership_refetches_from_log_end() {
     );
 }
 
-/// A past incarnation's shard is fetched from every region, and most have no more of it than this one.
+/// A shard of a past incarnation is fetched from every region, so a source that is behind is normal and causes no
+/// reconnect.
 #[test]
 fn stays_with_source_behind_on_past_incarnation() {
     for is_past_incarnation in [true, false] {

@@ -127,8 +127,8 @@ impl Links {
         );
     }
 
-    /// Starts mirroring a shard from `region`. `is_past` means that its origin no longer writes under this incarnation.
-    /// Idempotent.
+    /// Starts mirroring a shard from `region`. `is_past_incarnation` means that the origin no longer writes under the
+    /// shard's incarnation. Idempotent.
     pub fn add_shard(&self, region: &RegionName, mirror: &ShardHandle, is_past: bool) {
         let mut links = self.links.lock();
         let Some(link) = links.get_mut(region) else { return };
@@ -185,7 +185,7 @@ fn spawn_watcher(
         loop {
             let is_elsewhere = is_placed_elsewhere(mirror.id);
             let mut state = mirror_state(mirror.id, &watch.borrow_and_update().clone(), is_past);
-            // A node without a replica follows no leader, but another node still mirrors the shard.
+            // A node without a replica counts as a follower, because another node mirrors the shard.
             state.is_follower |= is_elsewhere && state.leader_epoch.is_none();
             if events.send((mirror.clone(), state)).await.is_err() {
                 return;
@@ -203,8 +203,8 @@ fn spawn_watcher(
     })
 }
 
-/// Converts a shard's progress into a link's view of it. `is_past` means that its origin no longer writes under this
-/// incarnation.
+/// Converts a shard's progress into the `MirrorState` that a link uses. `is_past_incarnation` means that the origin no
+/// longer writes under the shard's incarnation.
 pub fn mirror_state(shard: ShardId, progress: &Progress, is_past_incarnation: bool) -> MirrorState {
     let fault = progress.fault.as_ref().map(|fault| ShardFault {
         shard,
@@ -212,7 +212,8 @@ pub fn mirror_state(shard: ShardId, progress: &Progress, is_past_incarnation: bo
         reason: FaultReason::ChainDiffers,
         message: fault.to_string(),
     });
-    // A replica that leads or follows recovers by itself, and an empty one may not be a replica at all.
+    // Report damage only if the replica has frames and follows no leader, because otherwise it recovers by itself or
+    // may not be a replica at all.
     let is_stuck = progress.damaged && progress.following.is_none() && progress.appended > Seq::ZERO;
     let damaged = is_stuck.then(|| ShardFault {
         shard,
@@ -223,7 +224,8 @@ pub fn mirror_state(shard: ShardId, progress: &Progress, is_past_incarnation: bo
     MirrorState {
         appended: progress.appended,
         chain: progress.chain,
-        // `totals` covers all applied frames, so no lower seq can be reported with it.
+        // Report zero until all applied frames are durable, because `totals` covers all applied frames and would not
+        // match a lower seq.
         durable: if progress.durable == progress.applied { progress.durable } else { Seq::ZERO },
         applied: progress.applied,
         totals: progress.totals,

@@ -10,7 +10,7 @@ use crate::status::FaultReason;
 pub struct SourceMark {
     /// The last readable frame.
     pub seq: Seq,
-    /// Totals up to `seq`.
+    /// Event and byte totals up to frame `seq`.
     pub totals: Totals,
     /// The HLC of frame `seq`.
     pub hlc: Hlc,

@@ -39,9 +39,9 @@ pub(crate) struct MissingFrames(BTreeMap<NodeId, MissingRange>);
 
 #[derive(Debug)]
 enum MissingRange {
-    /// The range covered by this checkpoint.
+    /// The node has dropped the frames that this checkpoint covers.
     Dropped(Frame),
-    /// All frames from this seq on.
+    /// The node lacks all frames from this seq on.
     From(Seq),
 }
 
@@ -51,7 +51,7 @@ impl MissingFrames {
         self.0.is_empty()
     }
 
-    /// Returns a node's earlier response if it also covers frame `next`.
+    /// Returns a node's earlier response if it also covers frame `next_seq`.
     fn cached_outcome(&self, node: NodeId, next: Seq) -> Option<QueryOutcome> {
         match self.0.get(&node)? {
             MissingRange::Dropped(checkpoint) => {
@@ -80,8 +80,8 @@ pub(crate) struct FrameSearch {
 }
 
 impl FrameSearch {
-    /// Starts a search for the range of `checkpoint`, reusing `missing` from earlier searches. Without sources, the
-    /// whole range is skipped.
+    /// Starts a search for the range of `checkpoint`, reusing the missing frames reported in earlier searches. Without
+    /// sources, the whole range is skipped.
     pub fn new(checkpoint: Frame, sources: Vec<Source>, missing: MissingFrames) -> Self {
         let (responded, unreachable) = Default::default();
         let (shortest, remaining, queries) = (checkpoint.clone(), sources.clone(), checkpoint.header.seq);
@@ -102,7 +102,7 @@ impl FrameSearch {
         self.missing
     }
 
-    /// The nodes still to be queried after the one returned by [`FrameSearch::next`].
+    /// The nodes still to be queried after the node that [`FrameSearch::next_step`] returned last.
     pub fn remaining(&self) -> &[Source] {
         &self.remaining
     }
@@ -112,7 +112,7 @@ impl FrameSearch {
         self.checkpoint.header.last_seq()
     }
 
-    /// Returns the next step for a mirror that needs frame `next`, or `None` if the search is complete.
+    /// Returns the next step for a mirror that needs frame `next_seq`, or `None` if the search is complete.
     pub fn next(&mut self, next: Seq) -> Option<SearchStep> {
         if next > self.last_seq() {
             return None;
@@ -177,7 +177,7 @@ mod tests {
     use super::*;
     use crate::tests_support::{log, shard};
 
-    /// Builds a checkpoint that replaces frames `first..=last`.
+    /// Builds a checkpoint that replaces frames `first_seq..=last_seq`.
     fn checkpoint(first: u64, last: u64) -> Frame {
         let log = log(shard(1), 1, last, 10);
         let mut run = DroppedRun::new(&log[first as usize - 1].header, Timestamp(0));

@@ -138,10 +138,11 @@ struct FeedSession {
     feed: Feed,
     watchers: HashMap<ShardId, AbortHandle>,
     inputs: mpsc::Sender<FeedInput>,
-    /// Responses waiting to be sent. Inputs that could add frames wait until this is empty, so it stays small.
+    /// Responses waiting to be sent. The queue stays small, because inputs that could add frames wait until it is
+    /// empty.
     pending: VecDeque<Out>,
-    /// Reads served from memory, processed once `pending` is empty. Otherwise the whole credit's worth would be queued
-    /// at once.
+    /// Results of reads served from memory. They are processed only when `pending_responses` is empty, or else the
+    /// whole credit's worth of frames would be queued at once.
     cached_reads: VecDeque<FeedInput>,
     /// Cloned by each read in flight, to count them.
     read_guard: Arc<()>,
@@ -221,7 +222,7 @@ impl FeedSession {
                     self.fetch_range(shard, from..=Seq(fetch.through_seq), Chain(chain), handle);
                     return Ok(());
                 }
-                // A replica that has left the set may still exist here, but gets no new frames.
+                // Ignore a local replica that has left the replica set, because it gets no new frames.
                 let handle = handle.filter(|_| !self.region_peers.is_placed_elsewhere(shard));
                 let mark = handle.as_ref().map(|handle| current_mark(handle, &self.host));
                 if let Some(handle) = &handle {
@@ -282,8 +283,8 @@ impl FeedSession {
         self.step(FeedInput::Fetch { shard, from, through, chain_before, mark });
     }
 
-    /// Confirms leadership with a majority before reporting the serious fault that a mirror is ahead of this leader. A
-    /// deposed leader gets no confirmation and reports that it is merely behind.
+    /// Confirms this node's leadership with a majority before reporting the serious fault that a mirror is ahead of the
+    /// leader. Without confirmation, the node may have been deposed and reports only that it is behind.
     fn confirm_leadership(
         &self,
         handle: ShardHandle,
@@ -353,8 +354,8 @@ impl FeedSession {
                 let mirror_chain = self.feed.chain_before(shard);
                 self.spawn_read(move |reader| {
                     let chain = match reader.chain_at(shard, seq) {
-                        // A mirror holds only committed frames, so its chain is accepted if the frame was dropped
-                        // here.
+                        // If this node has dropped the frame, trust the mirror's chain hash, because a mirror stores
+                        // only committed frames.
                         Ok(None) => reader
                             .is_dropped(shard, seq)
                             .map(|is_dropped| mirror_chain.filter(|_| is_dropped)),

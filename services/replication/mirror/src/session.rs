@@ -16,7 +16,7 @@ use v1::link_response::Response as In;
 use crate::hello::{NodeIdentity, PeerHello, PeerValidator};
 use crate::sources::Source;
 
-/// A frame may be as large as a batch, and a message holds at least one.
+/// Maximum size of a link message. It must fit at least one frame, which may be as large as a batch.
 const MAX_MESSAGE_BYTES: usize = 32 * 1024 * 1024;
 
 /// Opens connections to a node's peer listener, tuned for bulk transfer.
@@ -39,7 +39,7 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// Queues a request. A closed connection is detected on the response stream instead.
+    /// Queues a request. Send errors are ignored, because a closed connection is detected on the response stream.
     pub fn send(&self, request: Out) {
         let _ = self.requests.send(v1::LinkRequest { request: Some(request) });
     }

@@ -32,8 +32,8 @@ pub(crate) struct SessionPool {
 }
 
 impl SessionPool {
-    /// Takes the session to `source` out of the pool. If it must be dialled, `others` are dialled concurrently. Returns
-    /// `None` if the node is unreachable or recently was.
+    /// Takes the session to `source` out of the pool. If it must be dialled, `other_sources` are dialled concurrently.
+    /// Returns `None` if the node is unreachable or recently was.
     pub async fn take(
         &mut self,
         source: &Source,

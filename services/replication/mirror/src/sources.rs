@@ -23,7 +23,6 @@ pub(crate) struct SourceSelector {
     nodes: KnownNodes,
     direct_cursor: usize,
     relay_cursor: usize,
-    /// Number of consecutive failed attempts.
     failures: usize,
 }
 
@@ -82,7 +81,7 @@ impl SourceSelector {
         self.failures = 0;
     }
 
-    /// Whether this is a node of the origin.
+    /// Whether `source` is a node of the origin region rather than a relay.
     pub fn is_direct(&self, source: &Source) -> bool {
         source.region == self.region
     }

@@ -13,7 +13,7 @@ use crate::link::WaitState;
 pub(crate) struct StallClock {
     /// Since when each shard has been waiting without progress.
     waiting_since: BTreeMap<ShardId, Timestamp>,
-    /// The time up to which stalls are included in `total`.
+    /// The time up to which stalls are included in `stalled_time`.
     counted_until: Timestamp,
     total: Duration,
 }
@@ -24,8 +24,8 @@ impl StallClock {
         self.waiting_since.remove(&shard);
     }
 
-    /// Updates a shard's wait state. A shard that is being served shares its connection with others, so their progress
-    /// counts for it too.
+    /// Updates a shard's wait state. While a shard awaits frames, progress of any shard on the same connection restarts
+    /// its wait, because they share the bandwidth.
     pub fn observe(
         &mut self,
         shard: ShardId,
@@ -38,7 +38,7 @@ impl StallClock {
             return;
         }
         let since = self.waiting_since.entry(shard).or_insert(now);
-        // The clock may jump back.
+        // Clamp the start of the wait, because the clock may have jumped back.
         *since = (*since).min(now);
         if wait_state == WaitState::AwaitingFrames {
             *since = (*since).max(connection_progress.min(now));
@@ -104,7 +104,7 @@ mod tests {
             run(&mut clock, &[(1, WaitState::AwaitingFrames, now)], now, now + 100);
         }
         assert_eq!(clock.total(), Duration::ZERO);
-        // The connection makes progress with other shards, and only this one is rejected.
+        // The connection makes progress with other shards, and only shard 1 is rejected.
         for now in (60_000..70_000).step_by(100) {
             run(&mut clock, &[(1, WaitState::AwaitingSource, now)], now, now + 100);
         }

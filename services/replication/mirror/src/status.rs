@@ -101,7 +101,7 @@ pub struct LinkStatus {
     pub is_lag_known: bool,
     /// Events that the source is known to have committed and this region has not.
     pub lag_events: u64,
-    /// The size of those events in bytes.
+    /// The size in bytes of the events counted in `lag_events`.
     pub lag_bytes: u64,
     /// The age of the oldest missing event, or `None` if unknown.
     pub oldest_age: Option<Duration>,
@@ -114,7 +114,7 @@ pub struct LinkStatus {
     pub stalls: u64,
     /// Total time with frames to read and no progress, across reconnects.
     pub stalled_time: Duration,
-    /// Number of extra connections, to nodes with shards that the main connection's node lacks.
+    /// Number of extra connections. They go to nodes that have shards which the main connection's node lacks.
     pub extra_connections: u32,
 }
 

@@ -36,9 +36,10 @@ const MAX_BACKOFF: Duration = Duration::from_secs(3);
 /// Frame payloads smaller than this are copied out of the receive buffer.
 const COPY_THRESHOLD_BYTES: usize = 64 * 1024;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Shorter than [`CONNECT_TIMEOUT`], because shards are waiting and other nodes may hold them too.
+/// Shorter than [`CONNECT_TIMEOUT`], because shards wait for the extra connection and could be fetched from another
+/// node.
 const EXTRA_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Caps the holder list from a peer. No shard has this many replicas.
+/// Caps the list of replica nodes accepted from a peer. No shard has this many replicas.
 const MAX_HOLDERS: usize = 64;
 
 /// A connection's responses, followed by `Ok(None)` when it ends.
@@ -99,13 +100,13 @@ impl LinkTask {
         }
     }
 
-    /// Runs the link until aborted. `events` delivers the state of the mirrored shards.
+    /// Runs the link until aborted. `mirror_updates` delivers the state of the mirrored shards.
     pub async fn run(mut self, mut events: mpsc::Receiver<(ShardHandle, MirrorState)>) {
         let mut ticks = tokio::time::interval(TICK_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let first = self.context.sources.next();
         let mut dial: Option<MainDial> = Some(self.connect(first, Duration::ZERO, CONNECT_TIMEOUT));
-        // While frames come through a relay, their origin is tried again.
+        // Retries the direct connection to the origin while frames come through a relay.
         let mut origin_dial: Option<MainDial> = None;
         // Replaces a healthy main connection when it reaches its maximum age.
         let mut renewal_dial: Option<MainDial> = None;
@@ -335,8 +336,8 @@ impl LinkTask {
             In::Hello(_) => return Err("received a second Hello".to_owned()),
             In::Frames(message) => {
                 let shard = parse_shard(message.shard.as_ref())?;
-                // Small frames share a receive buffer with other data, which they would keep alive while cached in the
-                // log's tail.
+                // Copy small payloads, because a slice would keep the whole shared receive buffer alive while the
+                // frames are cached in the log's tail.
                 let bytes = message.frames;
                 let bytes =
                     if bytes.len() < COPY_THRESHOLD_BYTES { Bytes::copy_from_slice(&bytes) } else { bytes };
@@ -386,7 +387,8 @@ impl LinkTask {
         Ok(())
     }
 
-    /// Filters the holders that a source reports to the other known nodes of its region.
+    /// Returns the replica nodes that a source reported, without the source itself and without nodes unknown in its
+    /// region.
     fn valid_holders(&self, id: ConnectionId, reported: &[u32]) -> Vec<NodeId> {
         let Some(outbound) = self.outbound.get(&id) else { return Vec::new() };
         let reported = reported.iter().take(MAX_HOLDERS).map(|node| NodeId(*node));
@@ -444,7 +446,7 @@ impl LinkTask {
                     continue;
                 }
                 LinkEffect::Reconnect => {
-                    // The effects for the other connections are still executed.
+                    // Do not return yet, because the effects for the other connections must still be executed.
                     loss = Some("the link made no progress although events are waiting".to_owned());
                     continue;
                 }
@@ -472,7 +474,7 @@ impl LinkTask {
                 }
             };
             if let Some(outbound) = self.outbound.get(&id) {
-                // A closed connection is detected on the response stream instead.
+                // Ignore send errors, because a closed connection is detected on the response stream.
                 let _ = outbound.requests.send(v1::LinkRequest { request: Some(request) });
             }
         }

@@ -13,8 +13,7 @@ pub fn shard(shard_no: u16) -> ShardId {
     ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(shard_no) }
 }
 
-/// Builds the first `count` frames of a shard's log, with payloads of `bytes` bytes. A different `history` gives a
-/// diverged log.
+/// Builds the first `count` frames of a shard's log. A different `history_id` gives a diverged log.
 pub fn log(shard: ShardId, history: u32, count: u64, bytes: usize) -> Vec<Frame> {
     let mut frames: Vec<Frame> = Vec::new();
     for seq in 1..=count {

@@ -1,5 +1,5 @@
-//! A node's background task in its region. It sends heartbeats, passes election results to the local shards, and drives
-//! placement while the node leads that group.
+//! A node's background task in its region. It sends heartbeats, passes election results to the local shards, and runs
+//! the placement driver while the node leads the placement Raft group.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use crate::region::{Region, RegionConfig};
 const TICK_INTERVAL: Duration = Duration::from_millis(20);
 /// A learner that lags by at most this many frames counts as caught up.
 const CAUGHT_UP_LAG_FRAMES: u64 = 1024;
-/// How long a new group leader waits to apply everything that its predecessor acknowledged.
+/// How long a new leader of the placement group waits to apply everything that its predecessor acknowledged.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The background task that sends heartbeats and runs the placement driver.
@@ -109,8 +109,8 @@ impl RegionAgent {
         }
     }
 
-    /// Runs the driver exactly while this node believes that it leads the group. A deposed leader's proposals fail
-    /// harmlessly.
+    /// Starts the driver when this node believes that it leads the placement group, and stops it otherwise. A stale
+    /// belief is harmless, because a deposed leader's proposals fail.
     async fn sync_driver_role(&mut self) {
         let is_leader = self.region.0.placement.status().role == Role::Leader;
         if !is_leader {

@@ -23,8 +23,8 @@ use tonic::transport::Endpoint;
 use crate::region::Region;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long placement must be without a leader before a restore, about a few elections. While it has one, it has a
-/// majority and drains the replaced nodes itself.
+/// How long the placement group must be leaderless before a restore (a few election timeouts). A group with a leader
+/// needs no restore, because it has a majority and drains the replaced nodes itself.
 const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(5);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -88,7 +88,7 @@ async fn try_restore_region(
     let mut statuses = BTreeMap::new();
     let mut non_members = BTreeSet::new();
     for (node, group_status) in remaining.iter().zip(join_all(queries).await) {
-        // A node that does not respond may belong to a surviving majority.
+        // Give up if a node does not respond, because it may belong to a surviving majority.
         let group_status = group_status
             .ok_or_else(|| format!("node {node} did not report its placement state; start that node"))?;
         if group_status.voter_sets.is_empty() {
@@ -103,8 +103,8 @@ async fn try_restore_region(
     execute_restore(restore, &non_members, catalog, clock).await
 }
 
-/// Handles the case that placement has a majority but some replica sets do not. Runs only on a confirmed leader, whose
-/// view of the sets is current.
+/// Restores the region if the placement group has a majority but some shards' replica sets do not. Runs only on the
+/// confirmed placement leader, because only its view of the replica sets is current.
 async fn try_restore_shards(
     region: &RegionName,
     lost_nodes: &BTreeSet<NodeId>,
@@ -159,8 +159,8 @@ async fn execute_restore(
     }
 }
 
-/// Asks every node that may hold shards of the incarnations that the restore ends. Returns how far they survive, and
-/// the nodes that did not respond.
+/// Queries every node that may have shards of the incarnations that the restore ends. Returns the last surviving seq of
+/// each shard, and the nodes that did not respond.
 pub async fn survey_surviving_data(
     state: &Catalog,
     restore: &RestoreRegion,
@@ -181,8 +181,8 @@ pub async fn survey_surviving_data(
     (summarise_past_shards(state, restore, &reports), unreachable)
 }
 
-/// Returns one of `suspects` that is alive, with a node that can reach it. This works regardless of its advertised
-/// address and of who reports it lost.
+/// Returns one of `suspects` that is still alive, and a witness node that can reach it. Asking all other nodes makes
+/// the result independent of the suspect's advertised address and of who reported it lost.
 pub async fn find_live_suspect(
     catalog: &CatalogHandle,
     suspects: impl IntoIterator<Item = NodeId>,
@@ -194,7 +194,8 @@ pub async fn find_live_suspect(
     catalog.find_reachable(suspects, witnesses, timeout).await.into_iter().next()
 }
 
-/// Computes, for each shard that is or will be past, the longest surviving log and its holders in the region.
+/// For each shard whose incarnation has ended or ends with this restore, computes the longest surviving log and which
+/// of the region's nodes have its frames.
 fn summarise_past_shards(
     catalog: &Catalog,
     restore: &RestoreRegion,

@@ -43,7 +43,7 @@ const REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The configured description of the cluster, used to bootstrap it and to find the nodes to greet.
 pub struct ClusterPlan {
-    /// The regions of the genesis.
+    /// The regions that the cluster is bootstrapped with.
     pub regions: Vec<RegionRow>,
     /// The nodes that bootstrap the cluster.
     pub founders: Vec<Founder>,
@@ -205,11 +205,12 @@ pub async fn join_cluster(
         if state.is_removed(local.node) {
             return Err(BootstrapError::Removed(local.node));
         }
-        // A new node replays the catalog from the start, so it briefly knows the cluster but not itself.
+        // Wait until the catalog lists this node, because a new node replays the catalog from the start and briefly
+        // knows the cluster but not itself.
         if state.node(local.node).is_some() {
             break state;
         }
-        // Read before the greetings, so that the other founders respond after the whole delay.
+        // Check the delay before greeting, so that the other founders' responses date from after the whole delay.
         let has_listened = start.elapsed() >= plan.founding_delay;
         let outcome = greet_founders(plan, local, peers).await?;
         let may_bootstrap = is_founder && state.cluster().is_none();
@@ -220,7 +221,8 @@ pub async fn join_cluster(
             check_round_trips(plan, local, peers).await?;
         }
         veto = veto.or_else(|| bootstrap_veto(local.cluster, plan.allow_founding, catalog));
-        // Nodes of release 0.2.0 do not announce themselves, and their placement elects a leader much sooner than their catalog.
+        // Check the placement group too, because nodes of release 0.2.0 do not announce themselves and their placement
+        // group elects a leader much sooner than their catalog.
         veto = veto.or_else(|| bootstrap_veto(local.cluster, plan.allow_founding, placement));
         report(match (&outcome, &veto) {
             (GreetingOutcome::NotAdmitted, _) => "waiting to be admitted with `meridian node add`".to_owned(),
@@ -307,9 +309,9 @@ pub async fn join_cluster(
     }
 }
 
-/// Checks before serving that no peer reports this node as removed while it was down. Nodes removed together with their
-/// region still form a majority, and writes they acknowledged would be lost. As in [`until_removed`], two reports are
-/// needed; until then the node takes part in the Raft groups but has no shards.
+/// Checks before serving that no peer reports this node as removed while it was down. Otherwise nodes removed together
+/// with their region could still form a majority and acknowledge writes that would be lost. As in
+/// [`wait_until_removed`], two reports are needed; until then the node takes part in the Raft groups but has no shards.
 async fn check_not_removed(
     local: &NodeIdentity,
     catalog: &CatalogHandle,
@@ -445,7 +447,8 @@ async fn until_removed(
                 }
                 true
             }
-            // Removal is permanent, and a peer that was removed too would not report it.
+            // Keep an earlier report, because removal is permanent and a peer that was also removed would not confirm
+            // it.
             _ => removal_reported,
         };
     }
@@ -496,7 +499,8 @@ pub async fn join_region(
         let nodes = region_founders(&state, region);
         let is_founder = nodes.iter().any(|node| node.node == local.node);
         let is_lowest = is_founder && nodes.iter().all(|node| node.node >= local.node);
-        // The lowest founder gets a head start. One that starts late may find the group bootstrapped.
+        // The lowest founder gets a head start. The other founders bootstrap only after a grace period, so a lowest
+        // founder that starts late may find the group bootstrapped.
         let mut is_bootstrapper = is_lowest;
         if is_founder && !is_lowest && start.elapsed() >= LOWEST_FOUNDER_GRACE {
             let region_peers =
@@ -518,8 +522,8 @@ pub async fn join_region(
     Ok(())
 }
 
-/// Returns the founders of a region's placement. Empty if one was removed, which implies that the group was
-/// bootstrapped earlier.
+/// Returns the founders of a region's placement group. Empty if a founder was removed, because the group must then have
+/// been bootstrapped earlier.
 fn region_founders(state: &Catalog, region: &RegionRow) -> Vec<Join> {
     let nodes: Vec<Join> = state
         .nodes()

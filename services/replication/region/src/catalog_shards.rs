@@ -7,10 +7,10 @@ use meridian_types::{NodeId, Origin, Seq, ShardId};
 
 use crate::inputs::ShardCatalog;
 
-/// The catalog's view of the shards of a node that writes as `home`.
+/// Implements `ShardCatalog` from the catalog, for a node that writes as `local_origin`.
 pub struct CatalogShards {
     pub catalog: CatalogHandle,
-    /// The incarnation of its region that this process serves.
+    /// The region and incarnation that this process serves.
     pub home: Origin,
 }
 

@@ -1,5 +1,5 @@
-//! The placement driver's clock. It stands still while this node is stalled: heartbeats that a node could not read do not make their
-//! senders dead.
+//! The placement driver's clock. It stands still while this node is stalled, so that peers are not declared dead merely
+//! because this node could not read their heartbeats.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use tokio::time::Instant;
 /// The maximum advance between two readings. The agent reads the clock on every tick, so a longer interval is a stall.
 const MAX_STEP: Duration = Duration::from_millis(100);
 
-/// A monotonic clock that leaves out stalls.
+/// A monotonic clock that excludes the time during which this process was stalled.
 pub(crate) struct DriverClock {
     last_read: Instant,
     elapsed: Duration,

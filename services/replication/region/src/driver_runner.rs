@@ -18,7 +18,7 @@ use crate::region::Region;
 const MAX_CHANGES_PER_COMMAND: usize = 128;
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Runs the placement driver for one leadership of the placement group.
+/// Runs the placement driver for as long as this node leads the placement group.
 pub(crate) struct DriverRunner {
     region: Region,
     driver: Driver,

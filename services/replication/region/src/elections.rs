@@ -10,7 +10,8 @@ use meridian_types::{LeaderEpoch, ShardId};
 use crate::convert::to_election;
 use crate::region::Region;
 
-/// A promise takes one synced write. A shard that takes longer is omitted from the response and fenced again later.
+/// How long a shard may take to promise an epoch, which needs one synced write. A slower shard is omitted from the
+/// response and fenced again later.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait for a read barrier of the placement group.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -49,8 +50,8 @@ pub(crate) async fn notify_elected(region: &Region, shard: ShardId, election: El
     }
 }
 
-/// Tells a damaged replica the latest epoch that placement has started, and then the elected leader. It may have lost
-/// promises, but only for epochs started before this process.
+/// Tells a damaged replica the latest epoch that placement has started, and then the elected leader. The replica needs
+/// this because it may have lost its promises for epochs that started before this process.
 async fn sync_damaged_replica(region: Region, handle: ShardHandle) {
     // Fences and elections repeat until the replica responds, so let only one task query placement.
     if !region.0.pending_epoch_reads.lock().insert(handle.id) {

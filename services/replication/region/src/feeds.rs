@@ -58,7 +58,8 @@ pub(crate) struct FollowerFeed {
 }
 
 impl FollowerFeed {
-    /// Runs until the leadership or the connection ends. The follower then asks again, which starts a new feed.
+    /// Sends frames until the leadership or the connection ends. The follower then requests frames again, which starts
+    /// a new feed.
     async fn run(mut self) {
         let mut watch = self.shard.watch();
         let mut session = None;
@@ -75,7 +76,7 @@ impl FollowerFeed {
                     Ok(frames) => frames,
                     Err(error) => {
                         tracing::error!(shard = %self.shard.id, after = %self.last_sent, %error, "failed to replicate to a follower; will retry");
-                        // The read has quarantined the frame, and it may be repaired.
+                        // Retry later, because the failed read has quarantined the frame for repair.
                         tokio::time::sleep(READ_RETRY_DELAY).await;
                         continue;
                     }

@@ -10,9 +10,10 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-/// The low bits of a forward ID that count publishes within one boot. The high bits are the boot number.
+/// The number of low bits of a forward ID that count publishes within one boot. The high bits are the boot number.
 const ID_BITS_PER_BOOT: u32 = 40;
-/// How long to wait for a node after another has replaced it as leader. A live node responds sooner.
+/// How long to keep waiting for a former leader's response after another node has replaced it. A live node responds
+/// within this time.
 const DEPOSED_GRACE: Duration = Duration::from_millis(300);
 
 /// A forwarded publish awaiting its response. Dropping it tells the caller that the outcome is unknown.

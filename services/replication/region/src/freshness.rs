@@ -1,5 +1,5 @@
-//! Determines whether this node has every acknowledged frame of a shard, apart from those in flight. Other regions
-//! cannot tell by themselves.
+//! Determines whether this node has every acknowledged frame of a shard, apart from those in flight. The result is sent
+//! to the regions that mirror from this node, which cannot determine it themselves.
 
 use std::collections::BTreeSet;
 use std::sync::Weak;
@@ -17,7 +17,7 @@ impl Region {
         let Some(row) = state.shard(shard) else { return false };
         let progress = replica.progress();
         let leader = progress.following.map(|(leader, _)| leader);
-        // A leader cut off from the majority may have been deposed without knowing it.
+        // Require a live majority, because a leader cut off from it may have been deposed without knowing.
         let live_members = row.members.iter().filter(|node| self.is_live(**node)).count();
         let is_caught_up = progress.caught_up
             && leader.is_none_or(|leader| self.is_live(leader))

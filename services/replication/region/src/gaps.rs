@@ -19,10 +19,10 @@ pub type SaveGaps = Box<dyn Fn(&[u8]) + Send + Sync>;
 pub enum GapCause {
     /// The region never received the events.
     NeverReceived,
-    /// The events were dropped because a disk was full. That may last for years, so each period has its own gap, which
-    /// expires independently.
+    /// The events were dropped before their retention ended, because a disk was full. A disk may stay full for years,
+    /// so drops are grouped into time periods, each with a gap that expires independently.
     DroppedEarly {
-        /// The start of the period. None of the events was received earlier.
+        /// The start of the time period. None of the dropped events was received earlier.
         period: Timestamp,
     },
 }
@@ -89,7 +89,7 @@ impl Gap {
     fn merge(&mut self, other: Self) {
         self.first = self.first.min(other.first);
         self.next = self.next.max(other.next);
-        // For a full disk that keeps dropping events, the latest time counts.
+        // Keep the earliest skip time, except for a full disk, which keeps dropping events and so uses the latest.
         let never_received = self.cause == GapCause::NeverReceived;
         self.skipped_at = if never_received {
             self.skipped_at.min(other.skipped_at)
@@ -121,7 +121,7 @@ impl GapRegistry {
         self.add(from_wire(&saved));
         let stored = self.gaps.lock();
         if stored.len() > saved.gaps.len() {
-            // Peers reported gaps before the list was loaded.
+            // Save the list now, because it includes gaps that peers reported before it was loaded.
             self.save(&stored);
         }
     }

@@ -8,7 +8,7 @@ use crate::region::Region;
 /// The nodes that can serve reads of a shard, as known locally.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Holders {
-    /// Whether this node can serve them.
+    /// Whether this node can serve reads of the shard.
     pub is_local: bool,
     /// The leader, if it is another node and is alive.
     pub leader: Option<NodeId>,
@@ -35,15 +35,16 @@ impl Region {
         Holders { is_local: self.serves_reads(shard), leader, others, members: row.members.clone() }
     }
 
-    /// Whether the local replica can serve reads. Learners and replicas that have left the set cannot. One whose log
-    /// has lost its end does not advance unless it leads, so it is used only if it is the sole member.
+    /// Whether the local replica can serve reads. Learners and replicas that have left the set cannot. A replica that
+    /// has lost the end of its log does not advance as a follower, so it serves reads only as the leader or the sole
+    /// member.
     pub fn serves_reads(&self, shard: ShardId) -> bool {
         let (state, local_node) = (self.placement(), self.0.identity.node);
         let Some(row) = state.shard(shard).filter(|row| row.members.contains(&local_node)) else {
             return false;
         };
         let local_replica = self.0.host.get().and_then(|host| host.get(shard));
-        // A faulted mirror accepts no more frames.
+        // A faulted mirror counts as unhealthy, because it accepts no more frames.
         let is_healthy = |progress: Progress| {
             progress.fault.is_none() && (!progress.damaged || progress.leader_epoch.is_some())
         };

@@ -1,10 +1,10 @@
-//! Detects that a region was restored. A process writes only as the incarnation that it found at startup, so a later
-//! one needs a restart.
+//! Detects that a region was restored. A process writes only as the incarnation that it found at startup, so it must
+//! restart to serve a new incarnation.
 
 use meridian_metadata::CatalogHandle;
 use meridian_types::{Origin, RegionName};
 
-/// Waits until the region's origin differs from `home`, and returns the new origin.
+/// Waits until the region's origin differs from `local_origin`, and returns the new origin.
 pub async fn until_restored(catalog: &CatalogHandle, region: &RegionName, home: Origin) -> Origin {
     let mut changed = catalog.watch_applied();
     loop {

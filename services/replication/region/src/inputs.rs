@@ -24,13 +24,14 @@ pub trait ShardCatalog: Send + Sync + 'static {
     /// Returns the shards that the region should have.
     fn desired_shards(&self) -> Vec<ShardId>;
 
-    /// Returns this shard's earlier incarnations, with the seq that the region must recover of each before accepting
-    /// publishes. Retries of batches acknowledged back then can then be deduplicated.
+    /// Returns this shard's earlier incarnations, each with the seq up to which the region must recover it before
+    /// accepting publishes. The recovery lets retries of previously acknowledged batches be deduplicated.
     fn recovery_targets(&self, shard: ShardId) -> Vec<(ShardId, Seq)>;
 
     /// Returns the number of catalog changes that this node has applied.
     fn revision(&self) -> u64;
 
-    /// Returns, for each past shard, the nodes of this region that held part of it at the restore, and up to which seq.
+    /// For each shard of a past incarnation, returns the nodes of this region that had frames of it at the restore, and
+    /// their last seqs.
     fn past_holders(&self) -> BTreeMap<ShardId, BTreeMap<NodeId, Seq>>;
 }

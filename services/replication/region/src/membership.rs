@@ -52,8 +52,8 @@ fn members(region: &RegionName, placement: &Placement, catalog: &Catalog) -> BTr
         .collect()
 }
 
-/// Whether a new node is kept out of the group, and so out of the region, because it could not apply the log. The catalog lists a new node
-/// at the cluster's feature level until the node reports its own.
+/// Whether a new node's feature level is too low to apply the placement log, which keeps it out of the region. The
+/// catalog lists a new node at the cluster's feature level until the node reports its own.
 fn is_too_old(placement: &Placement, node: &NodeRow) -> bool {
     placement.region_info().is_some_and(|founded| founded.region == node.region)
         && placement.node(node.id).is_none()

@@ -1,5 +1,5 @@
-//! Computes the last frame of a shard that all other regions have mirrored, beyond which retention waits. Regions
-//! without nodes are ignored.
+//! Computes the last frame of a shard that all other regions have mirrored, so that retention waits before deleting
+//! later frames. Regions without nodes are ignored.
 
 use std::sync::Arc;
 
@@ -9,7 +9,8 @@ use meridian_mirror::{DurableMark, DurableMarks};
 use meridian_shard::MirroredThrough;
 use meridian_types::{Origin, RegionId, RegionName, Seq};
 
-/// Builds the lookup for the shards that `home` writes. Other origins retain their own shards for this region.
+/// Builds the lookup of the last seq that all other regions have mirrored. It covers only the shards that
+/// `local_origin` writes, because each origin retains its own shards.
 pub fn mirrored_by_all(
     home: Origin,
     catalog: CatalogHandle,
@@ -21,14 +22,14 @@ pub fn mirrored_by_all(
     })
 }
 
-/// Returns the lowest durable seq of the other regions. One that has not reported since this node started counts as
-/// having nothing.
+/// Returns the lowest durable seq of the other regions. A region that has not reported since this node started counts
+/// as having nothing.
 fn min_mirrored_seq(state: &Catalog, home: RegionId, marks: &[(RegionName, DurableMark)]) -> Seq {
     let others = state.regions().filter(|region| region.id != home);
     let active = others.filter(|region| !state.remaining_nodes(&region.name).is_empty());
     let seqs = active.map(|region| {
         let mark = marks.iter().find(|(name, _)| *name == region.name).map(|(_, mark)| *mark);
-        // An earlier incarnation's data was lost with its disks.
+        // Ignore a mark from an earlier incarnation of that region, because its data was lost with its disks.
         let mark = mark.filter(|mark| mark.hosting.0 >= u32::from(region.incarnation.0));
         mark.map_or(Seq::ZERO, |mark| mark.seq)
     });

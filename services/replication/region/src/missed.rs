@@ -27,7 +27,7 @@ const GAP_LIST_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Events dropped by a full disk are grouped into this many periods per retention time.
 const PERIODS_PER_RETENTION: u64 = 16;
 
-/// The current significance of a gap.
+/// Whether the events in a gap would still be retained by this region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GapStatus {
     /// The region would still retain the events if it had them.
@@ -39,7 +39,7 @@ pub enum GapStatus {
 }
 
 impl GapStatus {
-    /// Evaluates a gap against the retention of region `home`.
+    /// Evaluates a gap against the retention of `local_region`.
     pub fn of(gap: &Gap, state: &Catalog, home: RegionId, now: Timestamp) -> Self {
         let (retention, lane) = (state.retention_policy(gap.lane.stream, home), gap.lane);
         let trimmed =
@@ -51,14 +51,15 @@ impl GapStatus {
             retention.max_age.is_some_and(|age| now.0 >= gap.newest.0.saturating_add(millis(age)));
         let is_listed = now.0 < gap.skipped_at.0.saturating_add(millis(GAP_LIST_RETENTION));
         if gap.cause != GapCause::NeverReceived {
-            // It is unknown when a size limit would have deleted the events.
+            // Judge an early drop by age alone, because it is unknown when a size limit would have deleted the events.
             return if is_expired || retention.max_age.is_none() && !is_listed {
                 Self::Obsolete
             } else {
                 Self::Missed
             };
         }
-        // If the origin's retention deleted the events, a retention here that is no longer would have too.
+        // The origin's retention has deleted the events, so an equal or stricter retention here would have deleted
+        // them too.
         if is_expired
             || retains_no_more_than(&retention, &state.retention_policy(lane.stream, lane.origin.region))
         {
@@ -77,7 +78,7 @@ fn retains_no_more_than(retention: &RetentionPolicy, other: &RetentionPolicy) ->
         && retention.max_bytes.unwrap_or(u64::MAX) <= other.max_bytes.unwrap_or(u64::MAX)
 }
 
-/// Returns the start of the period that contains `received`, for a stream retained for `age`.
+/// Returns the start of the period that contains `received_at`, for a stream retained for `age`.
 fn period_start(received: Timestamp, age: Option<Duration>) -> Timestamp {
     Timestamp(age.map_or(0, |age| received.0 - received.0 % (millis(age) / PERIODS_PER_RETENTION).max(1)))
 }
@@ -100,7 +101,7 @@ impl GapRecorder {
         Self { region, catalog, clock, mirror_started: Mutex::default() }
     }
 
-    /// Returns a gap for each lane of `run` whose events this region lacks.
+    /// Returns a gap for each lane of `dropped_run` whose events this region lacks.
     fn find_gaps(
         reader: &Reader,
         shard: ShardId,
@@ -127,8 +128,8 @@ impl GapRecorder {
         Ok(gaps)
     }
 
-    /// Returns the gaps that skipping `run` causes, with their status, and when the mirror started if that was in this
-    /// process.
+    /// Returns the gaps, with their status, that skipping `dropped_run` causes. Also returns when the mirror started,
+    /// if it started in this process.
     async fn evaluate(&self, shard: ShardId, run: DroppedRun) -> (Vec<(Gap, GapStatus)>, Option<Timestamp>) {
         let Some(host) = self.region.0.host.get() else { return (Vec::new(), None) };
         let (reader, now, home) = (host.reader(), self.clock.now(), host.local_origin().region);
@@ -206,7 +207,8 @@ impl DroppedFramesHandler for GapRecorder {
     fn are_needed(&self, shard: ShardId, run: DroppedRun) -> BoxFuture<'_, bool> {
         async move {
             let (missed, started_at) = self.evaluate(shard, run).await;
-            // An existing mirror fetches everything its readers wait for. A new one fetches only what it would retain.
+            // Events received after the mirror started are always needed, because readers may wait for them. Older
+            // events are needed only if this region would retain them.
             let is_after_start = |gap: &Gap| started_at.is_none_or(|started_at| gap.newest >= started_at);
             missed.iter().any(|(gap, status)| *status == GapStatus::Missed || is_after_start(gap))
         }

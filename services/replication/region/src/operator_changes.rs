@@ -27,7 +27,7 @@ pub enum PlacementChangeError {
 /// The locally known status of the node that a replica is to be moved to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum TargetStatus {
-    /// The node is not in placement, which rejects the move itself.
+    /// The node is unknown to placement. The placement state machine rejects such a move itself.
     Unknown,
     Unreachable,
     Full,

@@ -19,7 +19,7 @@ use tonic::{Status, Streaming};
 /// Queue lengths in messages. A bulk message can be as large as a batch.
 const CONTROL_QUEUE_LEN: usize = 16 * 1024;
 const BULK_QUEUE_LEN: usize = 4;
-/// A message holds a chunk of frames, or a single frame as large as a batch.
+/// Maximum size of a peer message. It must fit a chunk of frames, or a single frame as large as a batch.
 pub(crate) const MAX_MESSAGE_BYTES: usize = 32 * 1024 * 1024;
 /// One control stream and one bulk stream.
 pub(crate) const STREAMS_PER_PEER: usize = 2;
@@ -30,7 +30,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// A change in the state of a peer connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PeerEvent {
-    /// Earlier messages may be lost. Later ones arrive until the connection breaks again.
+    /// The connection was established. Messages sent earlier may be lost, and later ones arrive until it breaks again.
     Connected,
     /// The connection broke or could not be established.
     Broken,
@@ -82,15 +82,15 @@ impl PeerConnection {
     pub fn send(&self, message: v1::word::Word) {
         let session = self.control.session.borrow().clone();
         if let Some(session) = session {
-            // A full queue means that the node is not reading, and keep-alive will close its connection.
+            // Drop the message if the queue is full: the node is not reading, so keep-alive will close its connection.
             let _ = session.sender.try_send(v1::Word { word: Some(message) });
         }
     }
 
     /// Sends a bulk message once there is queue space, and returns the generation of the connection used.
     ///
-    /// If `session` is set, only that generation is used, so that no earlier message is missing before this one.
-    /// Otherwise the call waits for a connection. Returns `None` if the connection is gone and its messages may be
+    /// If `required_generation` is set, only that generation is used, so that no earlier message is missing before this
+    /// one. Otherwise the call waits for a connection. Returns `None` if the connection is gone and its messages may be
     /// lost.
     pub async fn send_bulk(&self, message: v1::Word, session: Option<u64>) -> Option<u64> {
         let mut watch = self.bulk.session.clone();
@@ -185,7 +185,7 @@ fn describe_end(end_result: Result<Option<v1::Hello>, Status>) -> String {
     end_result.map_or_else(|status| status.message().to_owned(), |_| "the connection was closed".to_owned())
 }
 
-/// Connects and exchanges `Hello` messages. If `drained` is set, queued messages are held back until it fires.
+/// Connects and exchanges `Hello` messages. If `drained_rx` is set, queued messages are held back until it fires.
 async fn open(
     connector: &Connector,
     node: NodeId,
@@ -211,7 +211,7 @@ async fn handshake(
         if let Some(drained) = drained
             && drained.await.is_err()
         {
-            // The old connection did not close cleanly, so this one is abandoned too.
+            // The old connection did not close cleanly, so never send on its replacement.
             std::future::pending::<()>().await;
         }
         None

@@ -21,7 +21,7 @@ pub enum Presence {
     Joining,
     /// The node was admitted but has not connected.
     Absent,
-    /// This node has not listened for long enough.
+    /// This node has not listened for heartbeats for long enough to tell.
     Unknown,
 }
 

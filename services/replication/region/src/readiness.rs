@@ -25,7 +25,8 @@ impl Region {
                     let is_following = progress.following.is_some() && (progress.caught_up || !is_member);
                     progress.ready || progress.damaged || is_following
                 });
-                // An error means that the task has ended: the node is stopping.
+                // Stop waiting on a watch error too, because it means that the shard's task has ended and the node is
+                // stopping.
                 if tokio::time::timeout(PLACEMENT_POLL_INTERVAL, settled).await.is_ok() {
                     break;
                 }

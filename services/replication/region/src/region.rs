@@ -71,7 +71,7 @@ pub(crate) struct Inner {
     pub gaps: GapRegistry,
     pub shards: Arc<dyn ShardCatalog>,
     pub host: OnceLock<Arc<ShardHost>>,
-    /// Weak, because the links hold this region to look up shard placement.
+    /// A weak reference, because the links own a handle to this region, which they use to look up shard placement.
     pub links: OnceLock<Weak<Links>>,
     pub forwards: PendingForwards,
     pub events: mpsc::UnboundedSender<AgentEvent>,
@@ -270,7 +270,7 @@ impl Region {
     }
 
     /// Forwards a batch to a shard's leader on another node, preserving the order of one caller's batches per node. The
-    /// receiver gets the result, or closes if it may be lost.
+    /// returned receiver gets the result, or closes if the outcome is unknown.
     ///
     /// # Errors
     /// The node is unreachable, and nothing was sent.
@@ -474,8 +474,8 @@ impl Inner {
         }
     }
 
-    /// Announces the local leaderships to a newly connected node, so that waiting followers ask again. The peer sees
-    /// the connection open first, and replies to its early requests may have been lost.
+    /// Tells a newly connected node which shards this node leads, so that its followers repeat their requests. Replies
+    /// to their earlier requests may have been lost, because the peer sees the connection open first.
     fn reannounce_leadership(&self, node: NodeId) {
         let Some(host) = self.host.get() else { return };
         for shard in host.all() {
@@ -487,8 +487,8 @@ impl Inner {
         }
     }
 
-    /// Sends all durable marks and gaps to a node. One that has just started knows neither, and each link reports to
-    /// only one node.
+    /// Sends all durable marks and gaps to a node, because a node that has just started knows neither and each link
+    /// reports to only one node.
     fn share_marks_and_gaps(&self, node: NodeId) {
         for (shard, region, mark) in self.durable_marks.all() {
             self.send(node, durable_to_wire(shard, &region, mark));
@@ -498,7 +498,8 @@ impl Inner {
         }
     }
 
-    /// Makes the shards that follow `node` find their match point again, since messages may have been lost.
+    /// Makes the local replicas that follow `node` find again where their log matches the leader's, because messages
+    /// may have been lost.
     pub fn resync_followers(&self, node: NodeId) {
         let Some(host) = self.host.get() else { return };
         let shards = host.all();
@@ -550,7 +551,8 @@ impl RegionPeers for Region {
     }
 }
 
-/// The transport for replica messages. The reference is weak, because the region owns the shards that own this.
+/// The transport for replica messages. The reference is weak, because the region owns the shards, which own this
+/// sender.
 struct ReplicaSender(Weak<Inner>);
 
 impl Peers for ReplicaSender {
@@ -580,13 +582,14 @@ impl Peers for ReplicaSender {
     }
 }
 
-/// Nodes of 0.1.0, recognised by not reporting a catalog revision, store every batch that they are asked about.
+/// Whether the shard's leader can look up a batch without storing it. Nodes of release 0.1.0, which report no catalog
+/// revision, cannot.
 fn supports_batch_lookup(route: &Route, status: &BTreeMap<NodeId, PeerStatus>) -> bool {
     let is_newer_release = |status: &PeerStatus| status.catalog_revision.is_some();
     match route {
         Route::Local(_) => true,
         Route::Remote(leader) => status.get(leader).is_none_or(is_newer_release),
-        // Any node may be elected.
+        // Without a leader, every peer must support it, because any of them may be elected.
         Route::NoLeader => status.values().all(is_newer_release),
     }
 }

@@ -22,7 +22,7 @@ use crate::inputs::AgentEvent;
 use crate::peer_connection::STREAMS_PER_PEER;
 use crate::region::{PeerStatus, Region};
 
-/// How often to recheck the volume's queue while it exceeds `replication_bytes`.
+/// How often to recheck the volume's write queue while it exceeds `max_queued_replication_bytes`.
 const BACKPRESSURE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The gRPC service for the region's other nodes.
@@ -93,7 +93,7 @@ async fn receive_messages(
     loop {
         let payload = match messages.message().await {
             Ok(Some(v1::Word { word: Some(payload) })) => payload,
-            // A message type from a newer build.
+            // Ignore a message type that only a newer build knows.
             Ok(Some(v1::Word { word: None })) => continue,
             Ok(None) => return Ok(()),
             Err(status) => return Err(status.message().to_owned()),

@@ -9,7 +9,7 @@ use meridian_types::RegionName;
 
 use crate::region::Region;
 
-/// The nodes of all regions but `home`.
+/// Builds a lookup of the nodes of all regions except `local_region`.
 pub fn remote_nodes(home: RegionName, catalog: CatalogHandle) -> KnownNodes {
     Arc::new(move || {
         let state = catalog.state();
@@ -27,7 +27,8 @@ pub fn repair_sources(home: RegionName, region: Region, catalog: CatalogHandle) 
     Arc::new(move |shard| {
         let placement = region.placement();
         let members = placement.shard(shard).map(|row| row.voters()).unwrap_or_default();
-        // A replica that has left the set still holds what it applied, and may be the only one that does.
+        // Include the region's other nodes, because a former replica still has the frames it applied and may be the
+        // only node that does.
         let others = placement.nodes().map(|(node, _)| node).filter(|node| !members.contains(node));
         let nodes = members.iter().copied().chain(others);
         let mut sources: Vec<Source> = nodes.map(|node| Source { region: home.clone(), node }).collect();

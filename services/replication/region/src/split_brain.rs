@@ -3,7 +3,7 @@
 //! A founder's configuration names only the other founders, so after losing its disk it cannot ask the nodes that were
 //! added later. Those nodes call it instead. Their Raft messages name its old disk, which stops it from bootstrapping
 //! ([`existing_member`]). If they were unreachable then, the later cluster stops at the first contact
-//! ([`until_superseded`]).
+//! ([`wait_until_superseded`]).
 
 use std::time::Duration;
 
@@ -40,8 +40,9 @@ pub(crate) async fn until_superseded(identity: &NodeIdentity, catalog: &CatalogH
     }
 }
 
-/// Periodically calls a founder from a node that was added later. Raft alone would not, because learners call no one
-/// and removed nodes are not called. `founders` lists their IDs and peer addresses.
+/// Periodically contacts a founder, so that a founder that lost its disk learns that the cluster exists. Raft alone is
+/// not enough, because learners contact no one and removed nodes are not contacted. `founders` lists their IDs and peer
+/// addresses.
 pub async fn announce_cluster(founders: Vec<(NodeId, String)>, catalog: CatalogHandle) {
     loop {
         let founder = founder_to_call(&founders, &catalog.state());

@@ -11,7 +11,6 @@ use tokio::time::{Instant, sleep_until};
 /// Maximum bytes in flight in each direction. Throughput is limited to this divided by the delay: 1.6 GB/s at 40 ms.
 pub const WINDOW_BYTES: usize = 64 << 20;
 
-/// Size of each read.
 const CHUNK_BYTES: usize = 64 << 10;
 /// Capacity of the in-memory pipe between the local end and the forwarding task.
 const PIPE_BYTES: usize = 256 << 10;
@@ -88,7 +87,7 @@ where
     }
 }
 
-/// Waits until `next`, then writes the chunks that are due. Returns 0 after forwarding EOF. Cancel safe.
+/// Waits until `next_arrival`, then writes the chunks that are due. Returns 0 after forwarding EOF. Cancel safe.
 async fn deliver<W: AsyncWrite + Unpin>(to: &mut W, pipe: &Pipe, next: Option<Instant>) -> io::Result<usize> {
     if let Some(next) = next {
         sleep_until(next).await;
@@ -108,7 +107,7 @@ async fn deliver<W: AsyncWrite + Unpin>(to: &mut W, pipe: &Pipe, next: Option<In
     to.write_vectored(&due).await
 }
 
-/// Removes `written` bytes from the front of the pipe.
+/// Removes `written_bytes` from the front of the pipe.
 fn advance(pipe: &mut Pipe, mut written: usize) {
     pipe.bytes -= written;
     while let Some((_, chunk)) = pipe.chunks.front_mut() {

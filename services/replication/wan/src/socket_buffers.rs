@@ -48,7 +48,7 @@ pub fn enlarge_receive_buffer(socket: &impl AsFd, bytes: usize) {
     enlarge(socket, bytes, &RECEIVE_BUFFER);
 }
 
-/// The largest size that the system does not read as a negative number.
+/// The largest buffer size that the kernel does not interpret as a negative number.
 const MAX_BUFFER_BYTES: usize = 1 << 30;
 
 /// The socket options and sysctls for either the send or the receive buffer.
@@ -59,7 +59,7 @@ struct BufferKind<Option, Force> {
     /// The factor by which the kernel multiplies the requested size for its own overhead. It is 1 if some kernels give
     /// data no more than the requested size.
     overhead_factor: usize,
-    /// Logged once, not for each connection.
+    /// Ensures that the message about a low system limit is logged once, not for each connection.
     log_once: &'static Once,
     /// The sysctl that caps an explicitly set size. `autotune_sysctl` caps an autotuned size.
     limit: &'static str,
@@ -93,7 +93,7 @@ where
 {
     let bytes = bytes.min(MAX_BUFFER_BYTES);
     let (limit, autotune_max) = (read_sysctl(buffer.limit, 0), read_sysctl(buffer.autotune_sysctl, 2));
-    // Setting a size disables autotuning.
+    // Set a size only if it exceeds the autotuning maximum, because setting one disables autotuning.
     let is_larger = |cap: usize| {
         autotune_max.is_none_or(|autotune_max| {
             exceeds_autotuning(bytes.min(cap), buffer.overhead_factor, autotune_max)

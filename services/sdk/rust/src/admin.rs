@@ -10,7 +10,7 @@ use meridian_wire::{ApiError, Reason};
 use crate::SdkError;
 use crate::client::{CallOutcome, Channel, Client, ClusterClient, TargetNodes, cluster, streams};
 
-/// A digest reads the whole lane range from disk, which can be slow.
+/// Timeout of a digest call. It is long because a digest reads the whole lane range from disk.
 const DIGEST_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The administration API: manages streams, groups, queues, nodes, access control and billing. Get one from
@@ -103,7 +103,7 @@ impl Admin {
                 async move { streams(channel).create_stream(request).await }
             })
             .await?;
-        // An interrupted attempt may have created the stream.
+        // Report a retried call as having created the stream, because an interrupted attempt may have done so.
         let created = response.value.created || response.retried;
         Ok(v1::CreateStreamResponse { created, ..response.value })
     }

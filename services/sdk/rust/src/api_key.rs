@@ -62,7 +62,8 @@ pub enum ApiKeyError {
 /// # Errors
 /// [`ApiKeyError`].
 pub fn read_api_key(file: &Path) -> Result<ApiKey, ApiKeyError> {
-    // Check only the last component, because paths are made absolute.
+    // Detect an API key passed in place of a path. Check only the last path component, because paths have been made
+    // absolute.
     if let Some(key) = file.file_name().and_then(|name| name.to_str()?.parse::<ApiKey>().ok()) {
         return Err(ApiKeyError::Itself(key.id()));
     }

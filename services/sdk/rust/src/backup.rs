@@ -8,7 +8,7 @@ use crate::calls::{all_rows, call};
 use crate::client::{Channel, groups};
 use crate::{Admin, SdkError};
 
-/// The largest page of a group's state.
+/// Maximum size of one response page of a consumer group's state.
 const MAX_PAGE_BYTES: usize = 64 << 20;
 
 impl Admin {

@@ -12,9 +12,11 @@ use crate::{Admin, SdkError};
 
 type BillingClient = BillingServiceClient<Channel>;
 
-/// A node may have to read all usage before responding. An unresponsive node is detected sooner.
+/// Timeout of a billing call. It is long because a node may have to read all usage first; an unresponsive node is
+/// detected sooner.
 const BILLING_TIMEOUT: Duration = Duration::from_secs(600);
-/// An invoice for many tenants arrives in one response, together with its file.
+/// Maximum size of a billing response. It is large because an invoice for many tenants arrives in one response,
+/// together with its file.
 const MAX_RESPONSE_BYTES: usize = 256 << 20;
 
 impl Admin {

@@ -16,9 +16,11 @@ use crate::client::ClusterClient;
 use crate::fault::{self, Fault};
 use crate::{Admin, RangeDigest, SdkError};
 
-/// Concurrency when each lane needs its own call. It keeps several disks busy without overloading any.
+/// Maximum concurrent digest calls when each lane needs its own call. This keeps several disks busy without overloading
+/// any.
 pub(crate) const MAX_CONCURRENT_LANES: usize = 4;
-/// Maximum consecutive interruptions without a new digest. Each one restarts the reads.
+/// Maximum consecutive interruptions without a new digest. The limit is low because each interruption restarts the disk
+/// reads.
 const MAX_INTERRUPTIONS: u32 = 3;
 
 /// A range of a lane: the frames whose first offset is in `[start, end)`.
@@ -71,7 +73,8 @@ impl DigestResults {
             .collect()
     }
 
-    /// Records a response for the `requested` ranges. Returns the reason if one of them is currently unavailable.
+    /// Records a response for the ranges in `requested_indexes`. Returns the reason if one of them is currently
+    /// unavailable.
     fn record(&mut self, requested: &[usize], response: v1::DigestLanesResponse) -> Option<String> {
         let mut unavailable = None;
         let is_progress_report = response.digests.is_empty();

@@ -42,7 +42,7 @@ pub(crate) fn classify_status(status: &Status) -> Fault {
         return classify_error(error, status.code());
     }
     match status.code() {
-        // The code of a broken connection depends on when it broke.
+        // Retry these codes too, because a broken connection yields different codes depending on when it broke.
         code if is_transient(code) || matches!(code, Code::Unknown | Code::Internal | Code::Cancelled) => {
             Fault::transport(describe_status(status))
         }
@@ -62,7 +62,7 @@ pub(crate) fn classify_message(message: &v1::Error) -> Fault {
     classify_error(ApiError::from_message(message), code)
 }
 
-/// Classifies by the sender's code, which also works for reasons that this build does not know.
+/// Classifies an API error by its gRPC status code, which also works for reasons that this build does not know.
 fn classify_error(error: ApiError, code: Code) -> Fault {
     if is_transient(code) {
         Fault::Retry { after: error.retry_after, reason: Some(error.reason), text: error.to_string() }

@@ -39,7 +39,7 @@ impl Admin {
             async move { groups.create_group(request).await }
         };
         let response = self.call_groups(call).await?;
-        // An interrupted attempt may have created the group.
+        // If the call was retried, an interrupted earlier attempt may have created the group, so count it as new.
         let is_new = !response.value.existed || response.retried;
         Ok((required_group(response.value.group)?, is_new))
     }
@@ -63,7 +63,7 @@ impl Admin {
             deletion_protection: None,
         };
         let response = self.update_group(request).await?;
-        // An interrupted attempt may have made the change.
+        // If the call was retried, an interrupted earlier attempt may have changed the scope, so report a change.
         Ok(response.value.changed || response.retried && scope == GroupScope::Global)
     }
 
@@ -222,7 +222,8 @@ impl Admin {
             let is_retry = is_retry.swap(true, std::sync::atomic::Ordering::Relaxed);
             async move {
                 match groups.delete_group(request).await {
-                    // An interrupted attempt already deleted the group.
+                    // NOT_FOUND on a retry counts as success, because an interrupted earlier attempt deleted the
+                    // group.
                     Err(status) if is_retry && is_not_found(&status) => {
                         Ok(Response::new(v1::DeleteGroupResponse {}))
                     }

@@ -48,7 +48,7 @@ impl Admin {
             async move { queues.put_queue(request).await }
         };
         let response = self.call_queue_service(call).await?;
-        // After a retry, the interrupted attempt may have created the queue.
+        // If the call was retried, the interrupted attempt may have created the queue, so count it as new.
         let is_new = !response.value.existed || response.retried;
         let settings = response.value.settings;
         let settings = settings.ok_or_else(|| SdkError::Protocol("missing field settings".to_owned()))?;

@@ -7,12 +7,12 @@ use tokio::sync::watch;
 /// when nothing is stalled.
 pub type StalledTransactions = watch::Receiver<Vec<StalledTransaction>>;
 
-/// The sending side, shared by the successive subscriptions or calls of one reader.
+/// Reports stalled transactions to a watch channel. All subscriptions or calls of one reader share it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct StallReporter(watch::Sender<Vec<StalledTransaction>>);
 
 impl StallReporter {
-    /// Replaces the list, and logs each new entry once.
+    /// Replaces the list of stalled transactions, and logs each new one once.
     pub(crate) fn report(&self, stalled: Vec<StalledTransaction>) {
         self.0.send_if_modified(|current| {
             for new in stalled.iter().filter(|row| !current.contains(row)) {

@@ -121,7 +121,8 @@ impl Archive {
         let bytes = self.location.read(&name).await?.unwrap_or_default();
         let location = self.location.name();
         Manifest::read(&bytes).map_err(|reason| match reason {
-            // If the file were removed, the packs that only it needs would be pruned.
+            // Tell the user to keep the manifest, because removing it would let pruning delete the packs that only it
+            // needs.
             ManifestError::NewerFormat(format) => BackupError::Input(format!(
                 "{name} in {location}: {}. Do not remove the file; you can restore earlier backups with --backup",
                 newer_format_message(format)
@@ -161,8 +162,8 @@ impl Archive {
     /// Completes a backup by writing its manifest, which must be the backup's last write.
     pub async fn commit(&self, manifest: &Manifest) -> Result<(), BackupError> {
         let (name, location) = (manifest_name(manifest.number), self.location.name());
-        // The number may be free only because another backup took it and was pruned. This backup's packs may then be
-        // gone too.
+        // Require the highest backup number so far, because a lower one may be free only after pruning, which may have
+        // deleted this backup's packs too.
         let is_next = self.backup_numbers().await?.last().is_none_or(|last| *last < manifest.number);
         if is_next && self.location.write_if_absent(&name, manifest.to_bytes()).await? {
             return Ok(());
@@ -193,7 +194,7 @@ impl Archive {
         self.location.write(&pack_name(stream, entry), bytes.into()).await
     }
 
-    /// Describes the first pack of `stream` that is missing from `stored`, if there is one.
+    /// Returns a message naming the first pack of `stream` that is missing from `stored_packs`, if there is one.
     pub fn find_missing_pack(&self, stream: &StreamEntry, stored: &PacksByStream) -> Option<String> {
         let stored = stored.get(&stream.id);
         let missing = stream.packs.iter().find(|pack| stored.is_none_or(|stored| !stored.contains(pack)))?;
@@ -217,7 +218,7 @@ impl Archive {
     }
 
     /// Returns the packs that an interrupted run stored for this stream and backup, following the pack whose BLAKE3
-    /// hash is `after`.
+    /// hash is `previous_hash`.
     pub async fn resumable_packs(
         &self,
         stream: StreamId,

@@ -22,7 +22,8 @@ macro_rules! define_terms {
             /// `None` if usage is not metered.
             window_ms: Option<u64>,
             $(#[serde(default, with = "encoded")] $field: Vec<v1::$kind>,)*
-            /// If this backup's key could not list all resources: the backup that last read them, or 0 if none has.
+            /// Set if this backup's credentials could not list all billing resources: the number of the last backup
+            /// that could, or 0 if none.
             #[serde(default, skip_serializing_if = "Option::is_none")]
             as_of: Option<u64>,
         }
@@ -65,7 +66,8 @@ macro_rules! define_terms {
             fn without(mut self, existing: &Self) -> Self {
                 $(let names: BTreeSet<String> = existing.$field.iter().map(Resource::describe).collect();
                 self.$field.retain(|row| !names.contains(&row.describe()));)*
-                // A tenant's owner can see the tenant's quota, but not the usage stream.
+                // A quota on stored or mirrored bytes also implies metering. This matters because a tenant's owner can
+                // see the quota but not the usage stream.
                 let is_metered = existing.window_ms.is_some() || existing.has_metered_quota();
                 Self { window_ms: self.window_ms.filter(|_| !is_metered), ..self }
             }
@@ -139,8 +141,8 @@ async fn metering_window_ms(client: &Client, timeout: Duration) -> Result<Option
 }
 
 impl Terms {
-    /// Reads the configuration for the next backup. `last` is the number of the previous backup, and `previous` its
-    /// configuration. Returns `None` if there is no configuration.
+    /// Reads the billing configuration for the next backup, or returns `None` if there is none. `previous` is the
+    /// previous backup's configuration.
     pub async fn read(
         client: &Client,
         timeout: Duration,
@@ -155,7 +157,8 @@ impl Terms {
         Ok(Some(if sees_all { visible } else { Self::carry_over(last, previous) }))
     }
 
-    /// Keeps the previous configuration, because a partial view would make the hidden entries look deleted.
+    /// Reuses the previous backup's billing configuration, because entries that the credentials cannot see would
+    /// otherwise look deleted.
     fn carry_over(last: u64, previous: Option<Self>) -> Self {
         match previous {
             Some(previous) => Self { as_of: previous.as_of.or(Some(last)), ..previous },
@@ -185,7 +188,7 @@ impl Terms {
         self.quotas.iter().any(|quota| quota.stored_bytes.or(quota.mirrored_bytes).is_some())
     }
 
-    /// Keeps only the entries that the cluster does not have.
+    /// Removes the billing resources that the cluster already has.
     pub async fn missing_from_cluster(self, client: &Client, timeout: Duration) -> Result<Self, BackupError> {
         Ok(self.without(&Self::list(client, timeout).await?))
     }

@@ -10,8 +10,8 @@ use crate::pack::PackIndex;
 
 type IndexedPack = (PackEntry, PackIndex);
 
-/// Returns the longest chain that follows the pack whose BLAKE3 hash is `after`, or that starts the stream if `after`
-/// is `None`.
+/// Returns the longest chain of packs that follows the pack whose BLAKE3 hash is `previous_hash`, or that starts the
+/// stream if it is `None`.
 pub(crate) fn longest_chain(after: Option<&str>, packs: Vec<IndexedPack>) -> Vec<IndexedPack> {
     let mut successors: HashMap<Option<String>, Vec<IndexedPack>> = HashMap::new();
     for pack in packs {

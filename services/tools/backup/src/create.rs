@@ -27,12 +27,12 @@ use crate::{
 const CONCURRENT_REQUESTS: usize = 16;
 /// The advice given when there is no intact backup to build on.
 const FULL_BACKUP_HINT: &str = "Run `meridian backup create --full` to create a full backup";
-/// The reason why the end of a lane is left to the next backup.
+/// The omission message for the end of a lane that a stalled transaction blocks.
 const STALLED_TRANSACTION_REASON: &str = "the events are blocked by a transaction whose region is unreachable; back up again once the region is \
  reachable, or after `meridian transaction skip`";
 const OPEN_TRANSACTION_REASON: &str =
     "the events are blocked by an open transaction; back up again once it has ended";
-/// The reason why a gap in an earlier backup is not filled.
+/// The omission message for a gap in an earlier backup that cannot be filled without losing other events.
 const UNFILLED_GAP_REASON: &str = "cannot create an incremental backup: an earlier backup missed some events that are now available. \
  Adding those events would lose other events, which the cluster has since deleted. Run `meridian backup \
  create --full`, and keep the earlier backups";
@@ -57,7 +57,7 @@ pub struct BackupSummary {
     pub events: u64,
     /// The number of events that the previous backup did not have.
     pub new_events: u64,
-    /// The size of the new events' batches.
+    /// The size of the new events' batches, in bytes.
     pub new_bytes: u64,
     /// Messages on what the backup omits and why. Gaps that the previous backup already had are not repeated.
     pub omissions: Vec<String>,
@@ -135,7 +135,7 @@ pub async fn create(
     tenants.extend(inaccessible.iter().filter(|entry| !entry.is_usage()).map(|entry| entry.tenant.clone()));
     tenants.extend(terms.iter().flat_map(Terms::tenants).cloned());
     if access_as_of.is_some() {
-        // The carried-over grants refer to these tenants.
+        // Keep the previous backup's tenants, because the grants carried over from it refer to them.
         tenants.extend(std::mem::take(&mut previous.tenants));
     }
 
@@ -379,9 +379,9 @@ struct StreamCopier<'a> {
     /// The number of entries in `gaps` that an earlier backup has reported.
     known_gaps: usize,
     deferred: Vec<LaneGap>,
-    /// The entry whose last packs are copied again to fill a gap.
+    /// When recopying to fill a gap: the earlier backup's entry for this stream.
     earlier: Option<&'a StreamEntry>,
-    /// True if the cluster has deleted events that `earlier` has.
+    /// True if the cluster has deleted events that the earlier backup has.
     has_lost_events: bool,
     packer: PackBuilder,
     /// The upload of the previous pack, which runs while the next one fills.
@@ -429,7 +429,7 @@ impl<'a> StreamCopier<'a> {
         }
     }
 
-    /// Starts before the first pack of `earlier` that records one of the `filled` gaps.
+    /// Creates a copier that restarts before the first pack of `earlier` that records one of `filled_lane_gaps`.
     async fn rewound(
         archive: &'a Archive,
         backup: u64,
@@ -469,8 +469,8 @@ impl<'a> StreamCopier<'a> {
         Ok(copier)
     }
 
-    /// Returns whether a rewound copy has everything that the earlier backup has. If so, only the difference counts as
-    /// new events.
+    /// Returns whether the recopied stream has every event of the earlier backup. If so, only the additional events
+    /// count as new.
     async fn replaces_earlier(&mut self) -> Result<bool, BackupError> {
         let Some(earlier) = self.earlier.filter(|_| !self.has_lost_events) else { return Ok(false) };
         if !self.packer.is_empty() {
@@ -602,8 +602,8 @@ impl<'a> StreamCopier<'a> {
         }
     }
 
-    /// Stops waiting if one of the `open` transactions blocks a lane, and returns whether it did. All remaining lanes
-    /// are deferred, because they may share keys with it.
+    /// If one of `open_transactions` blocks a lane, leaves all unfinished lanes to the next backup, because they may
+    /// share keys with that lane. Returns whether it did.
     fn defer_open(&mut self, open: &[(Lane, Offset)], remaining: &mut HashMap<Lane, Offset>) -> bool {
         let is_blocked = open.iter().any(|(lane, first)| remaining.get(lane).is_some_and(|end| first < end));
         if is_blocked {
@@ -618,8 +618,8 @@ impl<'a> StreamCopier<'a> {
         is_blocked
     }
 
-    /// Adds a consumed item to the pack. Returns whether it counts as progress, which batches of already completed
-    /// lanes do not.
+    /// Adds a consumed batch, gap or mark to the pack. Returns whether it counts as progress: marks and batches of
+    /// completed lanes do not.
     fn add_item(&mut self, item: StoredItem, remaining: &mut HashMap<Lane, Offset>) -> bool {
         match item {
             StoredItem::Batch(batch) => {
@@ -685,7 +685,8 @@ impl<'a> StreamCopier<'a> {
         });
         let lanes: Vec<LaneEntry> = lanes.collect();
         let mut deferred = std::mem::take(&mut self.deferred);
-        // A transaction may have ended while other lanes were read.
+        // Shrink the deferred ranges to what is still unread, because a transaction may have ended while other lanes
+        // were read.
         deferred.retain_mut(|gap| {
             let reached = self.positions.0.get(&gap.lane).map_or(Offset::ZERO, |reached| reached.next);
             gap.first = gap.first.max(reached);
@@ -708,7 +709,7 @@ impl<'a> StreamCopier<'a> {
     }
 }
 
-/// Removes `lane` from `remaining` if `next` has reached its end.
+/// Removes `lane` from `pending_lane_ends` if `next` has reached its end.
 fn advance_lane(remaining: &mut HashMap<Lane, Offset>, lane: Lane, next: Offset) {
     if remaining.get(&lane).is_some_and(|end| next >= *end) {
         remaining.remove(&lane);

@@ -153,7 +153,7 @@ async fn prune_removes_unneeded_packs_but_spares_running_backup() {
     assert!(plan_prune(location, keep_one).await.unwrap().is_empty());
     assert!(!dir.path().join("streams/8").exists());
 
-    // The run that lost the race cannot take the number that pruning has freed.
+    // The run that lost the race cannot commit under the backup number that pruning has freed.
     let late = late.into_entry().await;
     assert!(
         archive
@@ -286,7 +286,7 @@ async fn prune_keeps_last_complete_backup_and_reports_losses() {
     assert!(message.contains("nothing was deleted") && message.contains("create --full"), "{message}");
     assert_eq!(archive.backup_numbers().await.unwrap(), [1, 2]);
 
-    // Once a complete backup follows it, the damaged one does not count towards the two to keep.
+    // Once a complete backup follows the damaged backup, the damaged backup does not count towards the two to keep.
     let mut third = new_copier(&archive, STREAM, 3, None).await;
     third.store_pack(&[batch(0, 7, 6)]).await;
     archive.commit(&manifest(3, 3000, &[&third.into_entry().await])).await.unwrap();

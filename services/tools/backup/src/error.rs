@@ -111,7 +111,7 @@ impl StoreErrorKind {
             // Some stores report a lack of space with this status.
             Self::Full
         } else if text.contains("(code: AccessDenied)") {
-            // A bulk delete reports an error code per object.
+            // A bulk delete reports denied access only as a per-object error code in the text.
             Self::Forbidden
         } else {
             Self::Other

@@ -44,8 +44,8 @@ impl Extents {
         end.lanes().all(|(lane, next)| self.start(lane).unwrap_or(next) == Offset::ZERO)
     }
 
-    /// Counts the events that a region retains before these ranges. `end` stands in for the start of lanes that have no
-    /// range here.
+    /// Counts the events that a region retains before the start of these ranges. For a lane without a range, its offset
+    /// in `end` counts as the start.
     pub fn retained_before(&self, end: &Cursor, retained: &[v1::KeptLane]) -> u64 {
         let before = retained.iter().filter_map(|retained| {
             let lane = Lane::try_from(retained.lane.as_ref()?).ok()?;
@@ -182,7 +182,7 @@ mod tests {
         let copied = extents(&[(0, 60, 100)]);
         assert_eq!(copied.retained_before(&end, &[retained(0, 60, 100)]), 0);
         assert_eq!(copied.retained_before(&end, &[retained(0, 20, 130), retained(1, 0, 50)]), 40 + 50);
-        // These events have not been mirrored here yet, so they do not count.
+        // Events that are newer than the backup's end, because they were not mirrored in time, do not count as older.
         assert_eq!(copied.retained_before(&end, &[retained(1, 50, 70), retained(2, 0, 9)]), 0);
     }
 }

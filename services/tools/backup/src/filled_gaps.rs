@@ -32,7 +32,8 @@ pub(crate) async fn find(
     let checks = lanes.into_values().map(|gaps| async move {
         let mut unreadable_before = Offset::ZERO;
         for gap in gaps {
-            // One check covers all gaps that retention has passed.
+            // Skip gaps that an earlier check has already shown to be unreadable, for example because retention
+            // deleted them.
             if gap.next <= unreadable_before {
                 continue;
             }

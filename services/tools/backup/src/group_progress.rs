@@ -23,7 +23,7 @@ fn append(ranges: &mut Ranges, range: Range<u64>) {
     }
 }
 
-/// Returns the ranges that overlap `window`, clipped to it.
+/// Returns the ranges that overlap `bounds`, clipped to it.
 fn clip(ranges: &[Range<u64>], window: Range<u64>) -> impl Iterator<Item = Range<u64>> {
     let Range { start, end } = window;
     let rest = &ranges[ranges.partition_point(|range| range.end <= start)..];
@@ -64,7 +64,7 @@ pub(crate) struct GroupProgress {
 impl GroupProgress {
     pub fn new(state: &v1::GroupState) -> Self {
         let (mut progress, lost) = (Self::default(), group_by_lane(&state.lost));
-        // Lost jobs are delivered if the backup has their events.
+        // Treat lost jobs as unhandled, so that they are delivered if the backup has their events.
         for (lane, handled) in group_by_lane(&state.handled) {
             let (ranges, lost) = (progress.old_handled.entry(lane).or_default(), lane_ranges(&lost, lane));
             for range in handled {
@@ -87,7 +87,8 @@ impl GroupProgress {
         progress
     }
 
-    /// Records that the events at these `offsets` of a lane are restored as the events from `number` on.
+    /// Records that the events at these `offsets` of a lane are restored with consecutive numbers from
+    /// `first_event_number`.
     pub fn add_batch(&mut self, lane: LaneKey, offsets: Range<u64>, number: u64) {
         let renumber = |offset: u64| offset - offsets.start + number;
         for range in clip(lane_ranges(&self.old_handled, lane), offsets.clone()) {
@@ -101,7 +102,7 @@ impl GroupProgress {
         }
     }
 
-    /// Counts the dead letters, redriven or not, whose events were in none of the batches.
+    /// Counts the dead letters, redriven or not, whose events are not in the backup.
     pub fn orphaned_dead_letters(&self) -> usize {
         let saved = self.old_jobs.values().filter(|job| job.again).count();
         saved.saturating_sub(self.jobs.iter().filter(|job| job.again).count())

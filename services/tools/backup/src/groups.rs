@@ -17,7 +17,7 @@ use crate::merge::MergedBatches;
 const CONCURRENT_READS: usize = 16;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Reads the groups of a tenant, by stream name. `None`: the nodes are of a release that cannot export them.
+/// Reads the groups of a tenant, by stream name. Returns `None` if the nodes' release cannot export groups.
 pub(crate) async fn save(
     admin: &Admin,
     regions: Vec<String>,
@@ -67,11 +67,12 @@ pub struct RestoredGroups {
 /// The action to take if a group already exists on the restored stream.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum IfExists {
-    /// The stream was complete before this restore, so the group may have moved on.
+    /// Leave the group unchanged, because the stream was complete before this restore and the group may have advanced.
     Keep,
-    /// The stream existed, so the group's settings are deliberate.
+    /// Set only the group's position, because the stream already existed and so the group's settings are deliberate.
     SetPosition,
-    /// The restore created the stream, so a running consumer created the group with default settings.
+    /// Replace the group's position and settings, because a running consumer created it with defaults on the newly
+    /// restored stream.
     Overwrite,
 }
 
@@ -92,7 +93,7 @@ pub(crate) struct GroupRestore<'a> {
 /// Maps restored events to their offsets in the new stream.
 struct RestoredOffsets {
     end: Latest,
-    /// Restored events per partition. They are the last ones of their lane.
+    /// The number of restored events in each partition. They are the last events of their lane.
     events: BTreeMap<Partition, u64>,
 }
 
@@ -128,7 +129,8 @@ impl GroupRestore<'_> {
             let title = format!("group {} of {tenant}/{} in region {region}", group.name, self.name);
             let is_global = group.settings().scope() == v1::GroupScope::Global;
             let result = match (self.regions.get(region), unavailable.get(region)) {
-                // A global group moves to the region where its members run.
+                // Restore a global group in this region, because it moves by itself to the region where its members
+                // run.
                 _ if is_global => self.restore(self.client, group, progress, &offsets).await,
                 (Some(client), None) => self.restore(client, group, progress, &offsets).await,
                 (Some(_), Some(reason)) => Err(BackupError::Input(reason.clone())),
@@ -175,7 +177,8 @@ impl GroupRestore<'_> {
             Err(SdkError::Refused(error)) if error.reason == Reason::GroupNotFound => false,
             Err(error) => return Err(error.into()),
         };
-        // Other lanes are empty, or were emptied before the restore.
+        // Start from the end of the stream, because lanes without restored events are empty or were emptied before the
+        // restore.
         let mut cursor = offsets.end.cursor.clone();
         for &partition in offsets.events.keys() {
             cursor.set(
@@ -192,14 +195,15 @@ impl GroupRestore<'_> {
             let scope = (settings.scope() == v1::GroupScope::Global).then_some(GroupScope::Global);
             if let Some(mut queue) = settings.queue.clone() {
                 if stream != self.entry.name {
-                    // The original queue may still use its dead-letter stream.
+                    // Do not share the dead-letter stream, because the original queue may still use it.
                     queue.dead_letters.clear();
                 }
                 admin.put_queue(stream, name, queue, start()).await?;
             } else if !exists {
                 admin.create_group(stream, name, start(), scope).await?;
             }
-            // A new group has its scope already, and nodes of release 0.2.0 lack this call.
+            // Skip this call for a new consumer group, which has its scope already, because nodes of release 0.2.0
+            // lack it.
             if let Some(scope) = scope.filter(|_| exists || settings.queue.is_some()) {
                 admin.set_group_scope(stream, name, scope).await?;
             }
@@ -208,7 +212,7 @@ impl GroupRestore<'_> {
             Some(_) => self.restore_jobs(&admin, name, progress, offsets).await?,
             None => self.restore_positions(&admin, group, progress, offsets, &cursor).await?,
         };
-        // This comes last, so that a group whose restore has failed can be deleted.
+        // Enable deletion protection last, so that a group whose restore has failed can be deleted.
         if settings.deletion_protection && (!exists || self.if_exists == IfExists::Overwrite) {
             admin.set_group_deletion_protection(stream, name, true).await?;
         }
@@ -257,7 +261,7 @@ impl GroupRestore<'_> {
         admin.restore_queue(self.name, queue, &done, &jobs).await
     }
 
-    /// Waits until a region holds the restored events: a queue reads them to write its dead letters.
+    /// Waits until a region stores the restored events, because a queue reads them to write its dead letters.
     async fn wait_until_mirrored(&self, client: &Client, end: &Cursor) -> Result<(), BackupError> {
         let (mut deadline, mut last_seen) = (Instant::now() + self.timeout, None);
         loop {

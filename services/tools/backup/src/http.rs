@@ -53,7 +53,7 @@ impl HttpConnector for Connector {
 /// Sends each request over plain HTTP or TLS, according to its scheme.
 #[derive(Debug)]
 struct StoreHttpService {
-    /// Instance and pod credential endpoints speak plain HTTP even when the store does not.
+    /// The client for plain HTTP, which instance and pod credential endpoints use even when the store uses TLS.
     plain: Client<HttpDialer, RequestBody>,
     tls: Result<Client<HttpDialer, RequestBody>, String>,
     idle_timeout: Duration,

@@ -14,16 +14,16 @@ use tokio::time::{Instant, sleep_until};
 
 /// The clocks of a region's nodes are assumed to differ by less than this.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(1);
-/// A barrier is forced after this many keys, which bounds memory.
+/// After this many distinct keys, the restore waits for all acknowledgements and forgets the keys, which bounds memory.
 const MAX_KEYS: usize = 1 << 20;
 
 /// A publisher wrapper that preserves each key's order across partitions.
 pub(crate) struct KeyOrderedPublisher<'a> {
     publisher: &'a Publisher,
     hasher: RandomState,
-    /// The partition of each key hash that was sent since the last barrier.
+    /// The partition of each key hash that was sent since the last wait for all acknowledgements.
     keys: HashMap<u64, Partition>,
-    /// The last event sent to each partition since the last barrier.
+    /// The last event sent to each partition since the last wait for all acknowledgements.
     last_sent: BTreeMap<Partition, Either<Delivery, Ready<Result<Ack, PublishError>>>>,
     clocks: PartitionClocks,
 }
@@ -89,7 +89,7 @@ impl PartitionClocks {
         self.barrier = Some((self.barrier.map_or(time, |(newest, _)| newest.max(time)), now));
     }
 
-    /// Returns the instant from which a partition stamps events later than all observed ones.
+    /// Returns the instant from which a partition's leader stamps events later than all acknowledged events.
     fn passes_barrier_at(&self, partition: Partition) -> Option<Instant> {
         let (newest, observed) = self.barrier?;
         let latest = observed + MAX_CLOCK_SKEW;

@@ -49,8 +49,8 @@ pub use restore::{RestoreOptions, RestorePlan, RestoreSummary, StreamPlan, Strea
 pub use usage::{FrameVisitor, InvoiceNumbers, InvoicedThrough, read_usage};
 pub use verify::{Finding, VerifyReport, verify};
 
-/// Awaits a spawned task and propagates its panic. Requests are spawned so that they progress while the caller does
-/// other work, which can take minutes and would make them time out.
+/// Awaits a spawned task and propagates its panic. Callers spawn their requests so that these do not time out while the
+/// caller does other work for minutes.
 async fn join_task<T: Send + 'static>(task: tokio::task::JoinHandle<T>) -> T {
     task.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }

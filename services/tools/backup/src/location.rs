@@ -33,7 +33,7 @@ impl Location {
     /// the store may be unresponsive.
     ///
     /// # Errors
-    /// If `text` is neither, or there are no credentials for the store.
+    /// If the location is neither, or there are no credentials for the store.
     pub fn new(text: &str, idle_timeout: Duration) -> Result<Self, BackupError> {
         match text.strip_prefix(S3_SCHEME) {
             Some(rest) => Self::open_s3(text, rest, idle_timeout),
@@ -47,7 +47,7 @@ impl Location {
         }
     }
 
-    /// Creates the directory if `text` names one that does not exist.
+    /// Creates the directory if the location is a directory that does not exist.
     ///
     /// # Errors
     /// If the directory cannot be created.
@@ -118,7 +118,7 @@ impl Location {
         }
     }
 
-    /// Reads up to `bytes` bytes from the start of an existing object.
+    /// Reads up to `max_bytes` from the start of an existing object.
     pub(crate) async fn read_prefix(&self, name: &str, bytes: u64) -> Result<Bytes, BackupError> {
         let options = GetOptions { range: Some(GetRange::Bounded(0..bytes)), ..GetOptions::default() };
         let read = async { self.store.get_opts(&self.path(name), options).await?.bytes().await };
@@ -136,7 +136,8 @@ impl Location {
         let payload = PutPayload::from_iter(chunks(bytes.clone()));
         match self.store.put_opts(&self.path(name), payload, PutOptions::from(PutMode::Create)).await {
             Ok(_) => Ok(true),
-            // An interrupted attempt of this call may have written it.
+            // Identical content counts as success, because an interrupted attempt of this call may have written the
+            // object.
             Err(object_store::Error::AlreadyExists { .. }) => Ok(self.read(name).await? == Some(bytes)),
             Err(error) => Err(self.store_error("write", name)(error)),
         }

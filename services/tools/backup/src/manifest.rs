@@ -35,15 +35,15 @@ pub(crate) struct Manifest {
     pub version: String,
     pub regions: BTreeMap<RegionId, String>,
     pub tenants: Vec<String>,
-    /// `None` if no backup so far had permission to read it.
+    /// The service accounts and grants, or `None` if no backup so far had permission to read them.
     pub access: Option<AccessControl>,
-    /// The number of the backup that `access` was carried over from, if this one lacked permission to read it.
+    /// The number of the backup that `access` was carried over from, if this backup lacked permission to read it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub access_as_of: Option<u64>,
-    /// `None` if the cluster has no billing configuration, or an earlier release wrote the backup.
+    /// The billing configuration, or `None` if the cluster has none or an earlier release wrote the backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub terms: Option<Terms>,
-    /// By tenant. A tenant without share group settings has no entry.
+    /// The Kafka share group settings of each tenant that has any.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub share_groups: BTreeMap<String, ShareGroups>,
     pub streams: Vec<StreamEntry>,
@@ -141,7 +141,7 @@ pub(crate) struct GroupEntry {
     pub name: String,
     /// The group's region, or the region in which a global group was active.
     pub region: String,
-    /// Stored as protobuf in base64, so that new settings need no change here.
+    /// The group's settings and progress. Stored as protobuf in base64, so that new settings need no change here.
     #[serde(serialize_with = "encode_state", deserialize_with = "decode_state")]
     pub state: v1::GroupState,
 }
@@ -208,7 +208,7 @@ impl StreamEntry {
         Self { as_of: self.as_of.or(Some(backup)), ..self }
     }
 
-    /// Returns messages on the stream's gaps from index `from` on, and on its deferred ranges.
+    /// Returns messages on the stream's gaps from `first_gap_index` on, and on the ranges left to the next backup.
     pub fn omissions<'a>(
         &'a self,
         from: usize,
@@ -262,7 +262,7 @@ struct ManifestFile<'a> {
     backup: &'a RawValue,
 }
 
-/// In the file, system/usage is listed apart from the other streams: releases before 0.3.0 would try to restore it.
+/// Lists system/usage apart from the other streams in the file, because releases before 0.3.0 would try to restore it.
 #[derive(Serialize, Deserialize)]
 struct UsageField {
     #[serde(default, skip_serializing_if = "Option::is_none")]

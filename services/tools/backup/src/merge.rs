@@ -113,7 +113,7 @@ impl LaneQueues {
     fn push(&mut self, mut batch: PackedBatch) -> io::Result<()> {
         let bytes = std::mem::take(&mut batch.bytes);
         let spilled = if let Some(free) = self.free_memory.checked_sub(bytes.len()) {
-            // A slice would keep its whole pack in memory.
+            // Copy the bytes, because a slice would keep its whole pack in memory.
             (self.free_memory, batch.bytes) = (free, Bytes::copy_from_slice(&bytes));
             None
         } else {

@@ -126,13 +126,13 @@ pub(crate) struct SealedPack {
 }
 
 impl PackBuilder {
-    /// Appends a batch, which must follow what `positions` and this pack have of its lane.
+    /// Appends a batch. It must start at or after its lane's end in `positions` and in this pack.
     pub fn add_batch(&mut self, batch: &StoredBatch, positions: &LanePositions) {
         let number = self.segment_index(batch.lane.into(), batch.base, positions);
         let segment = &mut self.segments[number];
         segment.next = batch.base.plus(u64::from(batch.events));
         segment.events += u64::from(batch.events);
-        // Lane counts and batch lengths are far below 2³².
+        // The casts to `u32` are safe, because lane counts and batch lengths are far below 2³².
         self.batches.extend_from_slice(&(number as u32).to_le_bytes());
         self.batches.extend_from_slice(&batch.hlc.0.to_le_bytes());
         self.batches.extend_from_slice(&(batch.bytes.len() as u32).to_le_bytes());
@@ -264,7 +264,7 @@ impl Pack {
     }
 }
 
-/// Parses the next batch. `remaining` has each lane's outstanding event count and its next offset.
+/// Parses the next batch. `lane_progress` has each lane's outstanding event count and its next offset.
 fn next_batch(batches: &mut Bytes, remaining: &mut [(LaneSegment, Offset)]) -> Result<PackedBatch, String> {
     if batches.len() < BATCH_HEADER_BYTES {
         return Err("the pack is truncated".to_owned());

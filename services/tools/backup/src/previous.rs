@@ -23,7 +23,7 @@ pub(crate) struct PreviousBackup {
     pub access: Option<(AccessControl, u64)>,
     /// The organisations, quotas, budgets and rate cards.
     pub terms: Option<Terms>,
-    /// The settings of its share groups, by tenant.
+    /// The Kafka share group settings, by tenant.
     pub share_groups: BTreeMap<String, ShareGroups>,
     pub streams: BTreeMap<StreamId, StreamEntry>,
 }

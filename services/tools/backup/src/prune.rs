@@ -155,7 +155,7 @@ pub async fn plan_prune(location: &Location, policy: KeepPolicy) -> Result<Prune
         }
     }
     backups.reverse();
-    // Spare packs written for a later backup, which may still use them.
+    // Keep packs written for a backup that is newer than the latest complete one, because it may still be running.
     let is_finished = |pack: &PackEntry| last.is_some_and(|(last, _)| pack.backup <= last);
     let packs: Vec<_> = stored
         .into_iter()

@@ -216,7 +216,8 @@ pub async fn plan(
         let target = RestoreTarget { archive: &archive, entry, client: &client, name: &name, idle_timeout };
         let (mut state, existing_settings, existing) = target.inspect(&mut progress, on_progress).await?;
         let mut restored_end = None;
-        // Restored queues append their dead letters, which must not block a second run of the same restore.
+        // A dead-letter stream that starts with the backup's events counts as complete, because restored queues append
+        // to it and must not block a second run.
         if matches!(state, StreamState::Conflict(_))
             && dead_letter_streams.contains(&(entry.tenant.clone(), name.clone()))
             && let Some(end) = Box::pin(target.restored_end(&mut progress, on_progress)).await?
@@ -305,8 +306,8 @@ fn filter_manifest(
     }
     manifest.streams.retain(matches_stream);
     if options.stream.is_some() || options.is_missing_only {
-        // Permissions and billing apply to a whole tenant. A partial restore must not bring back entries that were
-        // removed since.
+        // Do not restore permissions or billing in a partial restore, because they apply to a whole tenant and could
+        // bring back entries that were removed since.
         manifest.access = None;
         manifest.terms = None;
         manifest.share_groups.clear();
@@ -442,7 +443,7 @@ impl RestoreTarget<'_> {
         Ok((state, ExistingEvents { events: existing, dropped }))
     }
 
-    /// Returns where the backup's events end, if this region's lanes start with all of them.
+    /// Returns the cursor after the backup's events, if this region's lanes start with all of those events.
     async fn restored_end(
         &self,
         progress: &mut Progress,
@@ -468,7 +469,7 @@ impl RestoreTarget<'_> {
         Ok((self.cluster_digests(&expected, &from).await? == backed_up).then_some(end))
     }
 
-    /// Returns a conflict message if another region may still have events that this one deleted, because the restore
+    /// Returns a conflict message if another region may still have events that this region deleted, because the restore
     /// would duplicate them there.
     async fn retained_elsewhere(
         &self,
@@ -517,7 +518,8 @@ impl RestoreTarget<'_> {
         let mut last_progress = Instant::now();
         while !prefix.is_complete() {
             let Ok(item) = timeout_at(last_progress + self.idle_timeout, consumer.next()).await else {
-                // Some events were deleted in the meantime. An empty result matches nothing.
+                // A timeout means that events were deleted in the meantime, so return no digests, which match no
+                // backup.
                 return Ok(Vec::new());
             };
             if let Item::Event(event) = item? {

@@ -158,7 +158,7 @@ mod tests {
         }
     }
 
-    /// Builds no client, so a failure cannot cause a request.
+    /// This test builds no client, so a failure cannot cause a network request.
     #[test]
     fn incomplete_role_is_not_a_credential_source() {
         for name in ["AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_CONTAINER_CREDENTIALS_FULL_URI", "AWS_REGION"] {

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// The settings of one tenant's share groups, by group name.
 pub(crate) type ShareGroups = BTreeMap<String, ShareGroupEntry>;
 
-/// See [`v1::ShareGroupSettings`].
+/// The backed-up settings of one Kafka share group. See [`v1::ShareGroupSettings`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ShareGroupEntry {
     lease_ms: u64,

@@ -72,9 +72,9 @@ async fn visit_frames(
 /// The highest invoice and credit note numbers issued.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct InvoiceNumbers {
-    /// 0 if no invoice was issued.
+    /// The highest invoice number, or 0 if no invoice was issued.
     pub invoices: u64,
-    /// 0 if no credit note was issued.
+    /// The highest credit note number, or 0 if no credit note was issued.
     pub credit_notes: u64,
 }
 
@@ -96,13 +96,13 @@ pub(crate) struct InvoiceHistory {
     deleted: BTreeSet<u64>,
     /// Invoices by organisation id, then invoice number.
     invoices: BTreeMap<u64, BTreeMap<String, v1::Invoice>>,
-    /// The result of the restore, by organisation name.
+    /// The last invoiced month of each organisation, by name. Set by `restore`.
     pub last_months: BTreeMap<String, InvoicedThrough>,
 }
 
 impl InvoiceHistory {
-    /// Reads the history from a backup, and gives the cluster its numbers and opening balances. Returns the numbers, unless there are none
-    /// or the cluster has used numbers already.
+    /// Reads the invoice history from a backup, and sets the cluster's invoice numbers and opening balances. Returns
+    /// the numbers, unless there are none or the cluster has already issued invoices.
     pub(crate) async fn restore(
         &mut self,
         archive: &Archive,

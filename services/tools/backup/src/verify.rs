@@ -24,7 +24,7 @@ pub struct VerifyReport {
     pub streams: usize,
     /// The number of events read.
     pub events: u64,
-    /// The size of the batches read.
+    /// The size of the batches read, in bytes.
     pub bytes: u64,
     /// The number of events that are identical in the cluster, or `None` if there was no comparison.
     pub matched_events: Option<u64>,
@@ -237,7 +237,7 @@ struct RangeHasher {
     /// The offset range that the region stores of each lane.
     stored_ranges: HashMap<LaneKey, (Offset, Offset)>,
     runs: Vec<HashedRange>,
-    /// The index in `runs` of each lane's last run.
+    /// The index in `hashed_ranges` of each lane's last range.
     last_run: HashMap<LaneKey, usize>,
 }
 

@@ -63,7 +63,8 @@ pub struct Reconcile {
     connection: ConnectionArgs,
 }
 
-/// Parses a window of at least one second. The node would treat zero as its default length.
+/// Parses a metering window length of at least one second. Zero is rejected because the node would treat it as the
+/// default length.
 fn parse_window(text: &str) -> Result<Duration, String> {
     let window = human::parse_time(text)?;
     if window < Duration::from_secs(1) {

@@ -139,7 +139,7 @@ fn parse_number(text: &str) -> Result<Limit, String> {
 pub struct QuotaField {
     /// Field name in the gRPC API and in Terraform.
     pub name: &'static str,
-    /// `None` if unlimited.
+    /// The limit, in the unit that `name` gives. `None` if unlimited.
     pub value: Option<u64>,
     flag: &'static str,
     formatter: fn(u64) -> String,

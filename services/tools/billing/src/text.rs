@@ -1,4 +1,4 @@
-//! Parses and formats months, labels and quantities. The only external input is the current month.
+//! Parses and formats months, labels and quantities for the billing commands.
 
 use std::collections::BTreeMap;
 

@@ -11,7 +11,7 @@ use meridian_sdk::v1::{
 pub struct ClusterFacts {
     /// Overview of all regions, as reported by one node.
     pub overview: GetWorldResponse,
-    /// The reachable regions, each as reported by one of its own nodes.
+    /// The topology and shards of each reachable region, as reported by a node in that region.
     pub regions: Vec<RegionFacts>,
     pub nodes: Vec<NodeFacts>,
     /// Display names of the nodes.
@@ -69,11 +69,11 @@ pub struct NodeReport {
     pub response: GetNodeResponse,
     /// `None` if this version of the CLI does not recognise all of the node's settings.
     pub settings: Option<NodeConfig>,
-    /// The offset of the node's clock, if it was measured.
+    /// The difference between the node's clock and the CLI's clock, if it was measured.
     pub clock: Option<ClockReading>,
 }
 
-/// The offset of a node's clock from the local clock.
+/// The difference between a node's clock and the clock of the machine that runs the CLI.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClockReading {
     /// The clock offset in milliseconds; negative if the node's clock is behind.
@@ -123,7 +123,7 @@ impl ClusterFacts {
         self.nodes.iter().filter(move |node| node.info.region == region && node.is_in_service())
     }
 
-    /// Returns a region's own report, if it is reachable.
+    /// Returns the topology and shards that the region reported, or `None` if it is unreachable.
     pub fn region(&self, name: &str) -> Option<&RegionFacts> {
         self.regions.iter().find(|region| region.name == name)
     }

@@ -59,7 +59,8 @@ pub struct Finding {
     pub region: Option<String>,
     /// `None` if the finding is not specific to a node.
     pub node: Option<u32>,
-    /// One-sentence description without a full stop. Includes the limit if there is one.
+    /// One-sentence description of what the check found, without a full stop. Mentions the threshold if the check has
+    /// one.
     pub found: String,
     /// The measured value and its warning threshold. The fields are `None` if the check is not numeric.
     #[serde(flatten)]
@@ -122,7 +123,7 @@ impl Finding {
     }
 }
 
-/// Returns the verdict for a value that should stay below the `warning` and `problem` thresholds.
+/// Returns the verdict for a measured value that should stay below both thresholds.
 pub fn threshold_verdict<T: PartialOrd>(value: T, warning: T, problem: T) -> Verdict {
     if value >= problem {
         Verdict::Problem

@@ -1,5 +1,5 @@
-//! Collects the facts about a cluster. One node provides the overview; each region and each node then reports on
-//! itself. Node requests are routed through the first node.
+//! Collects the facts about a cluster. One node provides the overview of all regions and forwards the requests to other
+//! nodes. Each region and each node then reports on itself.
 
 use std::path::Path;
 use std::time::Duration;
@@ -16,10 +16,10 @@ use meridian_types::{Clock as _, NodeId, SystemClock};
 
 use super::facts::{ClockReading, ClusterFacts, NoReport, NodeFacts, NodeReport, RegionFacts};
 
-/// Maximum number of extra clock readings taken to get the uncertainty within `CLOCK_TOLERANCE_MS`.
+/// Maximum number of extra clock readings taken to get the uncertainty within `MAX_CLOCK_UNCERTAINTY_MS`.
 const MAX_CLOCK_RETRIES: usize = 2;
 const CLOCK_TOLERANCE_MS: u64 = 100;
-/// Length of the history from which the peak publish rate is taken.
+/// How far back to look for the peak publish rate.
 const HISTORY_WINDOW: Duration = Duration::from_secs(3600);
 
 /// Collects the facts about a cluster, including `log_lines` lines of each node's log. Unreachable nodes are recorded
@@ -67,7 +67,7 @@ fn overview_from_topology(topology: GetTopologyResponse) -> GetWorldResponse {
     GetWorldResponse { cluster_uuid, regions: regions.collect(), node, region, ..GetWorldResponse::default() }
 }
 
-/// Returns `None` if the region does not respond. Its nodes are then reported as unreachable too.
+/// Fetches a region's topology and shards. Returns `None` if the region does not respond.
 async fn query_region(region: &RegionClient) -> Option<RegionFacts> {
     let (topology, shards) = try_join(region.admin.topology(), region.admin.list_shards()).await.ok()?;
     Some(RegionFacts { name: region.name.clone(), topology, shards })
@@ -98,7 +98,8 @@ async fn fetch_report(admin: &Admin, request: GetNodeRequest) -> Result<NodeRepo
             true => NoReport::OldVersion,
             false => NoReport::RequestFailed(error.to_string()),
         })?;
-    // The first request may have waited for a connection, which inflates the uncertainty.
+    // Measure the clock again if needed, because the first request may have waited for a connection, which inflates
+    // the uncertainty.
     for _ in 0..MAX_CLOCK_RETRIES {
         if clock.is_none_or(|clock| clock.uncertainty_ms <= CLOCK_TOLERANCE_MS) {
             break;

@@ -59,7 +59,7 @@ impl Report {
         Self { verdict, findings }
     }
 
-    /// Formats the report as text. With `all`, passed checks are included.
+    /// Formats the report as text. With `show_passed`, passed checks are included.
     pub fn text(&self, names: &NodeNames, all: bool) -> String {
         page::render(&self.findings, names, all)
     }

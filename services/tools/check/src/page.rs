@@ -10,7 +10,7 @@ use super::finding::{Check, Finding, Verdict};
 /// Width of the verdict column, which fits the longest label.
 const LABEL_WIDTH: usize = 9;
 
-/// Formats the findings. With `all`, each passed finding gets its own line too.
+/// Formats the findings as text. With `show_passed`, each passed finding gets its own line too.
 pub fn render(findings: &[Finding], names: &NodeNames, all: bool) -> String {
     let mut page = String::new();
     let visible: Vec<&Finding> =

@@ -13,7 +13,8 @@ use meridian_terminal::private_file;
 /// Maximum number of symbolic links to follow.
 const MAX_SYMLINKS: usize = 40;
 
-/// Follows symbolic links, because users may store the file elsewhere and link to it. The target need not exist yet.
+/// Follows symbolic links, because users may store `contexts.toml` elsewhere and link to it. The target need not exist
+/// yet.
 fn resolve_symlinks(path: &Path) -> PathBuf {
     let mut path = path.to_owned();
     for _ in 0..MAX_SYMLINKS {
@@ -23,7 +24,7 @@ fn resolve_symlinks(path: &Path) -> PathBuf {
     path
 }
 
-/// Applies `change` to the user's contexts and saves them. A lock serialises concurrent commands.
+/// Loads the user's contexts, changes them with `apply` and saves them. A lock serialises concurrent commands.
 pub fn update<T>(
     env_var: &dyn Fn(&str) -> Option<String>,
     apply: impl FnOnce(&mut Contexts) -> Result<T, SettingsError>,
@@ -32,7 +33,7 @@ pub fn update<T>(
         .ok_or_else(|| Failure::input("cannot locate the contexts file: set HOME or XDG_CONFIG_HOME"))?;
     private_file::create_parent_dir(&path)?;
     let file_error = |error: &dyn std::fmt::Display| Failure::input(format!("{}: {error}", path.display()));
-    // The lock is held until this function returns.
+    // Lock the configuration directory until this function returns.
     let lock = File::open(path.parent().unwrap_or(Path::new("."))).map_err(|error| file_error(&error))?;
     lock.lock().map_err(|error| file_error(&error))?;
     let (before, text) = load_from(&path)?;

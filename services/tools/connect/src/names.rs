@@ -32,7 +32,7 @@ impl FromStr for NodeArg {
 pub struct NodeNames(BTreeMap<u32, Option<String>>);
 
 impl NodeNames {
-    /// Names in the cluster file take precedence over host names.
+    /// Chooses a display name for each node. Names in the cluster file take precedence over host names.
     pub fn new(file: Option<&ClusterFile>, nodes: &[v1::Node]) -> Self {
         let mut names: BTreeMap<u32, Option<String>> =
             nodes.iter().map(|node| (node.id, unique_host_name(node, nodes))).collect();
@@ -96,7 +96,7 @@ impl NodeNames {
     }
 }
 
-/// Returns the node's short or else full host name, if no other node has the same one.
+/// Returns the node's short host name if it is unique, otherwise its full host name if that is unique.
 fn unique_host_name(node: &v1::Node, nodes: &[v1::Node]) -> Option<String> {
     let full = host_name(&node.endpoint)?;
     let short = full.split('.').next().unwrap_or(full);
@@ -115,7 +115,7 @@ fn unique_host_name(node: &v1::Node, nodes: &[v1::Node]) -> Option<String> {
     } else {
         return None;
     };
-    // A numeric name would be mistaken for an ID.
+    // Skip a numeric host name, because it would be mistaken for a node ID.
     name.parse::<u32>().is_err().then(|| name.to_owned())
 }
 
@@ -125,8 +125,7 @@ fn host_name(endpoint: &str) -> Option<&str> {
     (host.parse::<IpAddr>().is_err() && !["localhost", ""].contains(&host)).then_some(host)
 }
 
-/// Returns whether the endpoint is a loopback address. Such nodes belong to `meridian dev`, and only its `cluster.json`
-/// has their names.
+/// Returns whether the endpoint is a loopback address, as the nodes of `meridian dev` use.
 pub fn is_local(endpoint: &str) -> bool {
     let host = host_or_address(endpoint);
     host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())

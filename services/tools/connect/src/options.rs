@@ -30,7 +30,7 @@ pub struct ConnectionOptions {
     /// grant, or `default`.
     #[arg(long, value_name = "NAME", help_heading = CONNECTION_HEADING)]
     pub tenant: Option<TenantName>,
-    /// How to come in.
+    /// Credentials for connecting to the cluster.
     #[command(flatten)]
     pub credentials: CredentialArgs,
 }

@@ -15,13 +15,14 @@ use meridian_types::{NodeId, TenantName};
 use crate::names::{NodeArg, NodeNames};
 use crate::options::{CONNECTION_HEADING, ConnectionOptions, CredentialArgs};
 
-/// Interval between checks for unresponsive nodes. A notice is printed after `STALL_POLLS` consecutive failed checks.
+/// Interval between checks for unresponsive nodes. A notice is printed after `FAILED_POLLS_BEFORE_NOTICE` consecutive
+/// failed checks.
 const STALL_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const STALL_POLLS: u32 = 4;
 
 /// Environment variable that suppresses the warning about sending an API key without TLS.
 const ALLOW_PLAIN_KEY_VAR: &str = "MERIDIAN_ALLOW_PLAIN_KEY";
-/// Ensures that the unencrypted key warning is printed at most once.
+/// Ensures that the warning about sending an API key without TLS is printed at most once.
 static PLAIN_KEY_WARNING: Once = Once::new();
 
 /// Connection options that select a cluster, and optionally a region and a tenant.
@@ -50,7 +51,7 @@ pub struct ClusterTarget {
 }
 
 impl ClusterTarget {
-    /// Returns a client for the specified nodes, or for the `fallback` endpoints if none were specified.
+    /// Returns a client for the nodes that the user specified, or for `fallback_endpoints` if there are none.
     pub fn client(&self, fallback: Vec<String>, retry_for: Duration) -> Result<Client, Failure> {
         let mut target = self.target();
         if target.settings()?.whom == Destination::Unspecified {
@@ -77,7 +78,7 @@ impl ClusterTarget {
         target.all_regions(retry_for).await
     }
 
-    /// Returns a client for one region in the default tenant, for commands that go through all tenants.
+    /// Returns a client for one region in the default tenant, for commands that iterate over all tenants.
     pub fn region(&self, region: Option<String>, retry_for: Duration) -> Result<Client, Failure> {
         let mut target = self.target();
         target.options.region = region;
@@ -85,8 +86,8 @@ impl ClusterTarget {
         target.region(retry_for)
     }
 
-    /// Returns a client for a region other than the specified one, using its endpoints in the cluster file or else the
-    /// `advertised` ones.
+    /// Returns a client for region `name`, whichever region the user selected. Uses the region's endpoints in the
+    /// cluster file, or else `advertised_endpoints`.
     pub fn other_region(
         &self,
         name: &str,
@@ -149,7 +150,7 @@ pub struct ResolvedNode {
 impl Target {
     /// Extracts the connection options from an incomplete command line, for shell completion.
     pub fn from_partial_args(words: &[String]) -> Self {
-        // Suppress the unencrypted key warning during completion.
+        // Suppress the warning about an unencrypted API key during shell completion.
         PLAIN_KEY_WARNING.call_once(|| {});
         let option_value = |option: &str| {
             let index = words.iter().rposition(|word| {
@@ -209,8 +210,8 @@ impl Target {
         Ok(matches!(self.settings()?.whom, Destination::Cluster(_)))
     }
 
-    /// Returns a client for data that is the same in all regions. It uses the selected region, or else the nodes of all
-    /// regions.
+    /// Returns a client for the selected region, or for the nodes of all regions if none is selected. Use it for data
+    /// that is the same in every region.
     pub fn any_region(&self, retry_for: Duration) -> Result<Client, Failure> {
         let settings = self.settings()?;
         match &settings.whom {
@@ -222,7 +223,8 @@ impl Target {
         }
     }
 
-    /// Returns the selected region or the endpoint's region, or all regions of the cluster file if none was selected.
+    /// Returns a client for the region that `--region` or `--endpoint` selects. With only a cluster file, returns one
+    /// client per region.
     pub async fn selected_regions(&self, retry_for: Duration) -> Result<Vec<RegionClient>, Failure> {
         let settings = self.settings()?;
         match &settings.whom {
@@ -242,8 +244,8 @@ impl Target {
         Ok(NodeNames::new(file, &topology.nodes))
     }
 
-    /// Resolves a node and finds its region. An unknown ID is paired with the selected region, which then accepts or
-    /// rejects it.
+    /// Resolves a node argument and connects to the node's region. If the topology does not list the ID, uses the
+    /// region that the user selected.
     pub async fn resolve_node(&self, node: &NodeArg, retry_for: Duration) -> Result<ResolvedNode, Failure> {
         let topology = self.any_region(retry_for)?.admin().topology().await?;
         let names = self.node_names(&topology)?;
@@ -335,8 +337,8 @@ fn client(settings: &Resolved, endpoints: Vec<String>, retry_for: Duration) -> R
     connect(settings, endpoints, ClientOptions { retry_for, ..ClientOptions::default() })
 }
 
-/// Creates a client that prints a notice on stderr when its nodes stop responding. It keeps retrying so that scripts
-/// survive a restart, while users learn promptly of a wrong address.
+/// Creates a client that prints a notice on stderr when its nodes stop responding, so that users notice a wrong address
+/// promptly. The client keeps retrying, so that scripts survive a node restart.
 fn connect(settings: &Resolved, endpoints: Vec<String>, options: ClientOptions) -> Result<Client, Failure> {
     if let Some(name) = &settings.left_out {
         set_auth_advice(format!(

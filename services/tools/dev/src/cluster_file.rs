@@ -50,7 +50,7 @@ pub struct ClusterNode {
 }
 
 impl ClusterFile {
-    /// Writes the file atomically.
+    /// Writes `cluster.json` to `path` atomically.
     ///
     /// # Errors
     /// The file cannot be written.
@@ -79,7 +79,8 @@ impl ClusterFile {
 #[derive(Debug)]
 pub(super) struct ClusterFileWriter {
     path: PathBuf,
-    /// The contents, and whether they have been published. The file is not written until the whole cluster is up.
+    /// The file's contents, and whether `publish` has been called. Until then nothing is written, because the file
+    /// signals that the cluster is up.
     inner: Mutex<(ClusterFile, bool)>,
     events: mpsc::UnboundedSender<DevEvent>,
 }

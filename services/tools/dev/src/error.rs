@@ -23,7 +23,7 @@ pub enum DevError {
     /// The list of regions is empty or has a duplicate.
     #[error("--regions: {0}")]
     InvalidRegions(String),
-    /// The directory is a single node's data directory.
+    /// `--data` points to a single node's data directory instead of a cluster's directory.
     #[error("{} is the data directory of a single node; pass the directory of the whole local cluster, or a new directory", dir.display())]
     NodeDataDir { dir: PathBuf },
     /// The directory contains a cluster with different regions.
@@ -65,7 +65,7 @@ pub enum DevError {
         /// `client`, `peer`, `admin` or `kafka`.
         listener: &'static str,
         node: String,
-        /// The option that the user should change.
+        /// The command-line option that the user should change to avoid the port.
         remedy: &'static str,
         source: io::Error,
     },
@@ -74,7 +74,7 @@ pub enum DevError {
     /// The table of round-trip times is invalid.
     #[error("--wan: {0}")]
     Wan(#[from] WanError),
-    /// The directory cannot be locked.
+    /// The cluster's directory cannot be locked.
     #[error(transparent)]
     Lock(#[from] LockError),
     /// A certificate cannot be issued.
@@ -86,17 +86,17 @@ pub enum DevError {
     /// A node's configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// An edited `node.toml` no longer matches the cluster's plan.
+    /// An edited `node.toml` no longer matches the cluster's layout in `dev.json`.
     #[error("{}: {key} is {found}, but the local cluster's layout (dev.json) requires {expected}", file.display())]
     ConfigMismatch {
         file: PathBuf,
         key: &'static str,
         /// The value in `node.toml`.
         found: String,
-        /// The value in the plan.
+        /// The value that the cluster's layout in `dev.json` requires.
         expected: String,
     },
-    /// The plan cannot be read.
+    /// `dev.json`, which records the cluster's layout, cannot be read.
     #[error("{}: this release cannot read the local cluster's layout: {reason}", file.display())]
     Plan { file: PathBuf, reason: String },
     /// A node died before it was ready.

@@ -41,11 +41,11 @@ pub struct DevOptions {
     pub data: PathBuf,
     /// The first client port. Peer ports are 100 higher, admin ports 200 and Kafka ports 300. Default: free ports.
     pub base_port: Option<u16>,
-    /// Simulated round-trip times. Default: none.
+    /// Simulated round-trip times between regions. Default: none.
     pub wan: Option<WanTable>,
-    /// Enables TLS and API key authentication. Once enabled for a directory, this stays on.
+    /// Enables TLS and API key authentication. Later runs in the same cluster directory keep both enabled.
     pub secure: bool,
-    /// Enables the Kafka listeners. Once enabled for a directory, this stays on.
+    /// Enables the Kafka listeners. Later runs in the same cluster directory keep them enabled.
     pub kafka: bool,
     /// Whether to restart a node that dies.
     pub respawn: bool,
@@ -54,7 +54,7 @@ pub struct DevOptions {
 }
 
 impl DevOptions {
-    /// Returns the default options for a cluster in the directory `data`.
+    /// Returns the default options for a cluster stored in `cluster_dir`.
     pub fn new(data: impl Into<PathBuf>) -> Self {
         Self {
             regions: None,
@@ -101,7 +101,7 @@ impl std::fmt::Debug for Launcher {
     }
 }
 
-/// An event in a local cluster. `Display` formats it for the user.
+/// A lifecycle notification from a local cluster, such as a node starting or dying. `Display` formats it for the user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DevEvent {
     /// A region has two nodes, so it cannot tolerate a failure.

@@ -66,12 +66,12 @@ impl LocalCluster {
             plan.two_node_regions().map(|region| DevEvent::NoFaultTolerance { region: region.clone() });
         let new_ca = new_ca.map(|certificate| DevEvent::CaRecreated { certificate });
         for event in warnings.chain(new_ca) {
-            // The receiver may have been dropped.
+            // Ignore send errors, because the receiver may have been dropped.
             let _ = events.send(event);
         }
 
         let path = dir.join(CLUSTER_FILE);
-        // Delete the previous run's file, which would signal readiness too early.
+        // Delete the previous run's `cluster.json`, because its presence tells scripts that the cluster is ready.
         match std::fs::remove_file(&path) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(io_error(&path)(error)),
             _ => {}
@@ -122,7 +122,7 @@ impl LocalCluster {
 
     async fn wait_all_ready(&self, options: &DevOptions) -> Result<(), DevError> {
         for (node, handle) in self.plan.nodes.iter().zip(&self.handles) {
-            // A manually added node may still need to be admitted, which requires a running cluster.
+            // Wait only for founders, because a manually added node may need the running cluster to admit it first.
             if handle.is_founder {
                 self.wait_ready(&node.name, options.ready_timeout).await?;
             }
@@ -228,7 +228,7 @@ async fn wait_for_owner_key(node: &NodeConfig, timeout: Duration) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    // On timeout, the node logs the reason and keeps retrying.
+    // Ignore a timeout, because the node logs the reason and keeps retrying the registration.
     let _ = tokio::time::timeout(timeout, registered).await;
 }
 

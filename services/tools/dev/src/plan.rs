@@ -30,7 +30,7 @@ pub struct Plan {
     pub cluster: ClusterUuid,
     pub regions: Vec<PlannedRegion>,
     pub nodes: Vec<PlannedNode>,
-    /// Simulated round-trip times.
+    /// Simulated round-trip times between regions.
     pub wan: WanTable,
     /// Whether TLS and authentication are enabled.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -170,7 +170,7 @@ impl Plan {
         for ((region, name), ports) in (1u16..).zip(names).zip(ports.chunks_exact(nodes_per_region)) {
             for (number, &[client, peer, admin]) in (1..).zip(ports) {
                 plan.nodes.push(PlannedNode {
-                    // Unique over all regions.
+                    // Node IDs are unique across all regions.
                     id: NodeId(plan.nodes.len() as u32 + 1),
                     name: format!("{name}-{number}"),
                     region: name.clone(),
@@ -199,7 +199,8 @@ impl Plan {
                 })?
             }
             None => {
-                // The plan's other ports are not bound yet, so the search may return them again.
+                // Exclude ports that the plan already assigns. They are not bound yet, so the search for free ports
+                // may return them again.
                 let assigned: Vec<u16> =
                     self.nodes.iter().flat_map(PlannedNode::ports).map(|(_, port)| port).collect();
                 let count = nodes + assigned.len();
@@ -282,7 +283,8 @@ impl Plan {
         if !self.formatted {
             for config in &configs {
                 if !data_dir::is_formatted(config)? {
-                    // Format without authentication, because the cluster needs only its one shared owner key.
+                    // Format without authentication, so that nodes do not each create an owner key. The cluster has
+                    // one shared owner key.
                     data_dir::format(&NodeConfig { auth: AuthSection::default(), ..config.clone() })?;
                 }
             }
@@ -347,8 +349,8 @@ impl Plan {
         }
         let mut config = NodeConfig::load(&file)?;
         let expected = self.build_config(node, &file);
-        // The Kafka listener may be missing on either side: in the file if it is being enabled now, or in the plan if
-        // it was added manually.
+        // Accept a Kafka listener that only one side has. `node.toml` lacks it if Kafka is being enabled now, and the
+        // plan lacks it if it was added by hand.
         let kafka =
             [config.listen.kafka.or(expected.listen.kafka), expected.listen.kafka.or(config.listen.kafka)];
         let [configured_kafka, planned_kafka] =
@@ -382,7 +384,8 @@ impl Plan {
         Ok(config)
     }
 
-    /// Resource settings for a new node. They are reduced if regions have several nodes, which all share one machine.
+    /// Returns the memory, storage and thread settings for a new node. They are reduced if regions have several nodes,
+    /// because all nodes share one machine.
     fn resource_settings(&self) -> (LimitsSection, StorageSection, RuntimeSection) {
         if self.nodes.len() <= self.regions.len() {
             return Default::default();
@@ -413,7 +416,8 @@ impl Plan {
             cluster: ClusterSection {
                 uuid: self.cluster,
                 allow_founding: true,
-                // The UUID was generated for this directory, so there is no existing cluster to listen for.
+                // Bootstrap without delay: the UUID was generated for this directory, so no existing cluster can have
+                // it.
                 founding_delay: Span::millis(0),
                 regions: regions
                     .map(|r| RegionEntry { id: r.id, name: r.name.clone(), shards: r.shards })

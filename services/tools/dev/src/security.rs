@@ -13,12 +13,12 @@ use meridian_tls::{Audience, NodeName, ServerTls, TlsFiles};
 use super::DevError;
 use super::error::io_error;
 
-/// Relative to the cluster's directory.
+/// Directory of the CA, relative to the cluster's directory.
 const CA_DIR: &str = "pki";
 const OWNER_KEY_FILE: &str = "owner.key";
-/// Relative to a node's directory.
+/// Directory of a node's certificates, relative to the node's directory.
 const CERTIFICATE_DIR: &str = "tls";
-/// Longer than any local cluster is kept.
+/// Ten years, so that certificates never expire while a local cluster is in use.
 const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
 /// The `[tls]` section for a node of a secure cluster.
@@ -31,8 +31,8 @@ pub(super) fn client_files() -> (PathBuf, PathBuf) {
     (Path::new(CA_DIR).join("ca.crt"), OWNER_KEY_FILE.into())
 }
 
-/// Creates any missing CA, certificates and owner key. A new cluster always gets a new key, because it does not know
-/// keys left by an earlier cluster. Returns the CA certificate's path if a lost CA was replaced.
+/// Creates any missing CA, certificates and owner API key. A new cluster always gets a new owner key, because it would
+/// not accept one left by an earlier cluster. Returns the CA certificate's path if a lost CA was replaced.
 pub(super) fn provision(
     cluster_dir: &Path,
     nodes: &[NodeConfig],

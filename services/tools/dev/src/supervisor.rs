@@ -27,7 +27,7 @@ const MIN_RESPAWN_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_RESPAWN_BACKOFF: Duration = Duration::from_secs(10);
 /// Uptime after which the restart backoff is reset.
 const STABLE_UPTIME: Duration = Duration::from_secs(60);
-/// Maximum amount of the log to include in an error.
+/// Maximum bytes from the end of a node's log to include in an error.
 const LOG_TAIL_BYTES: u64 = 2048;
 
 /// The lifecycle state of a supervised node.
@@ -76,7 +76,7 @@ pub(super) struct NodeSupervisor {
 /// deleted.
 pub(super) struct ProcessLog {
     file: File,
-    /// Offset at which this process's output starts.
+    /// Byte offset in the log file at which the node process's output starts.
     start_offset: u64,
 }
 
@@ -84,7 +84,8 @@ pub(super) struct ProcessLog {
 enum RunningNode {
     Process {
         child: Box<Child>,
-        /// Held open for as long as the node is to run; taken out of `child`, whose `wait` would close it.
+        /// The child's stdin. The node exits when it closes, so it is stored apart from `child`, whose `wait` would
+        /// close it.
         _stdin: Option<ChildStdin>,
     },
     Task {
@@ -114,7 +115,7 @@ impl RunningNode {
         match &self {
             Self::Process { child, .. } => {
                 if let Some(pid) = child.id().and_then(|pid| i32::try_from(pid).ok()) {
-                    // The process may have just exited, which the wait below detects.
+                    // Ignore errors, because the process may have just exited. The wait below detects that.
                     let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);
                 }
             }
@@ -273,12 +274,14 @@ impl NodeSupervisor {
             .arg("serve")
             .arg("--config")
             .arg(&self.config.file)
-            // The child's stdin closes however this process exits, so no node is orphaned.
+            // Make the node exit when its stdin closes. That happens however this process exits, so no node is
+            // orphaned.
             .arg("--until-stdin-ends")
             .stdin(Stdio::piped())
             .stdout(log)
             .stderr(stderr_log)
-            // Ctrl-C must reach only this process, which then stops its nodes gracefully.
+            // Use a separate process group, so that Ctrl-C reaches only this process, which then stops its nodes
+            // gracefully.
             .process_group(0)
             .kill_on_drop(true)
             .spawn()
@@ -293,7 +296,7 @@ impl NodeSupervisor {
     }
 
     fn emit(&self, event: DevEvent) {
-        // The receiver may have been dropped.
+        // Ignore send errors, because the receiver may have been dropped.
         let _ = self.events.send(event);
     }
 }
@@ -331,7 +334,7 @@ pub(super) fn read_log_tail(log: &Path) -> String {
     File::open(log).map(|file| read_tail(&file, 0)).unwrap_or_default()
 }
 
-/// Returns the last lines written after `start_offset`.
+/// Returns the last lines of `file` after `start_byte_offset`.
 fn read_tail(mut file: &File, start_offset: u64) -> String {
     use std::io::{Read as _, Seek as _, SeekFrom};
     let mut read = || -> std::io::Result<Vec<u8>> {

@@ -43,8 +43,8 @@ fn in_process_launcher() -> Launcher {
     Launcher::InProcess(Arc::new(|config, stop| Box::pin(fake_node(config, stop))))
 }
 
-/// Writes the script from a child process. A write handle in this process could be inherited by a child that another
-/// test forks, and the script cannot be executed while that handle is open.
+/// Writes an executable script through a child process. If this process opened the file, a child forked by another test
+/// could inherit the write handle, and the script could not be executed while that handle is open.
 fn write_script(path: &Path, text: &str) {
     let write = ["-c", "printf %s \"$1\" >\"$0\" && chmod 755 \"$0\"", path.to_str().unwrap(), text];
     assert!(std::process::Command::new("sh").args(write).status().unwrap().success());
@@ -130,7 +130,7 @@ async fn second_run_resumes_same_cluster() {
     assert_eq!(config.listen.client.port(), first.nodes[0].client_port);
     local_cluster.stop().await;
 
-    // Manual edits are preserved.
+    // Manual edits to `node.toml` survive the next run.
     let file = dir.path().join("us-1/node.toml");
     let text = std::fs::read_to_string(&file).unwrap();
     std::fs::write(&file, format!("{text}\n[limits]\nsubscribers = 7\n")).unwrap();

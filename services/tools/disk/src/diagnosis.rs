@@ -346,7 +346,8 @@ impl Report {
     }
 }
 
-/// Describes rounds that are lost because their files are missing, as opposed to damage in the neighbouring files.
+/// Describes write rounds (group commits) that were lost because their volume files are missing. Returns `None` for any
+/// other damage.
 fn describe_missing_files(volume: &StoredVolume, damage: &Damage) -> Option<String> {
     let DamageKind::Rounds { first, last } = damage.kind else { return None };
     let files = volume.contents.missing_files(first, last);

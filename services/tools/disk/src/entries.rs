@@ -1,5 +1,5 @@
-//! Prints individual rounds of a volume and their entries as they were written, including entries that were truncated
-//! later.
+//! Prints a volume's write rounds (group commits) and their entries as they were written, including entries that were
+//! truncated later.
 
 use clap::Args;
 use meridian_terminal::colour::Tone;
@@ -34,7 +34,7 @@ impl EntryFilter {
     }
 }
 
-/// Prints the matching rounds, file by file.
+/// Prints the write rounds (group commits) that match `filter`, file by file.
 pub fn print(data_dir: &DataDirInspector, filter: &EntryFilter, names: &DiskNames, is_json: bool) -> Outcome {
     let read_error = |error: std::io::Error| Failure {
         exit: Exit::CheckFailed,

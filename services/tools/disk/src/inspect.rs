@@ -58,7 +58,7 @@ pub enum InspectError {
         .0.display()
     )]
     Empty(PathBuf),
-    /// The volume is missing, and the other parts cannot be read without it.
+    /// The volume is missing, and the rest of the data directory cannot be read without it.
     #[error("{}: {part}", dir.display())]
     Lost { dir: PathBuf, part: LostPart },
     #[error("permission denied for {}: run the command as the node's user, or as root", .0.display())]
@@ -73,10 +73,10 @@ pub enum InspectError {
 /// Disk usage of a data directory, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskUsage {
-    /// The volume, including preallocated and quarantined files.
+    /// Size of the volume, including preallocated and quarantined files.
     pub volume: u64,
     pub index: u64,
-    /// The logs of both Raft groups.
+    /// Combined size of the catalog and placement Raft logs.
     pub raft: u64,
     /// Available space on the file system.
     pub free: u64,
@@ -104,9 +104,9 @@ pub struct DataDirContents {
     pub index: Result<StoredIndex, IndexError>,
     /// Raft groups that the node had joined but whose data is missing.
     pub lost: Vec<LostPart>,
-    /// `None` if there is no catalog. Startup creates one, unless it is listed in `lost`.
+    /// The stored catalog, or `None` if there is none. Startup then creates one, unless it is listed in `lost_parts`.
     pub catalog: Result<Option<StoredGroup<Catalog>>, StoreError>,
-    /// `None` if there is no placement. Startup creates one, unless it is listed in `lost`.
+    /// The stored placement, or `None` if there is none. Startup then creates one, unless it is listed in `lost_parts`.
     pub placement: Result<Option<StoredGroup<Placement>>, StoreError>,
     pub volume: Result<StoredVolume, VolumeError>,
     /// The state in which startup would open each shard.
@@ -161,7 +161,7 @@ impl DataDirInspector {
     /// # Errors
     /// The directory or its lock cannot be checked.
     pub fn read(&mut self, on_progress: &dyn Fn(u64)) -> Result<DataDirContents, InspectError> {
-        // Read the index first, so that it is not ahead of the volume.
+        // Read the index before the volume, so that the index cannot refer to writes that the volume read missed.
         let index = self.read_with_retry(|| StoredIndex::read(&self.layout.index), Result::is_ok);
         let catalog = self.catalog();
         let lost = self.lost_raft_groups(&catalog)?;
@@ -179,7 +179,7 @@ impl DataDirInspector {
             |volume| volume.as_ref().is_ok_and(|volume| !is_damaged_at_end(volume)),
         );
         let openings = volume.as_ref().map(|volume| openings(volume, stored_index, home)).unwrap_or_default();
-        // The node may have been started in the meantime.
+        // Check the lock again, because the node may have started during the read.
         self.lock_holder = self.lock_holder.take().or(lock_holder(&self.root)?);
         Ok(DataDirContents { index, lost, catalog, placement, volume, openings })
     }
@@ -190,7 +190,8 @@ impl DataDirInspector {
     ) -> Result<Vec<LostPart>, InspectError> {
         let io = |source| InspectError::Io { path: self.root.clone(), source };
         let mut lost = data_dir::lost_raft_groups(&self.root, &*self.volume).map_err(io)?;
-        // An empty catalog that an earlier start created in place of a lost one also counts as lost.
+        // A node that has joined a cluster never has an empty catalog, so an empty one counts as lost. An earlier
+        // start may have created it in place of the real one.
         let is_blank =
             catalog.as_ref().is_ok_and(|found| found.as_ref().is_none_or(|group| group.applied == 0));
         if is_blank

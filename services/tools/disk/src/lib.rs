@@ -121,7 +121,8 @@ fn inspect(args: &Inspect) -> Outcome {
     } else {
         output::text(overview::page(&data_dir, &parts, &names).text())?;
     }
-    // Errors in the other parts are already shown in their sections of the output.
+    // Only a volume error fails the command, because errors in the index and Raft logs are already shown in the
+    // output.
     parts.volume.map(|_| Exit::Ok).map_err(|error| {
         let advice = match data_dir.lock_holder {
             Some(_) => ". The running node may have just deleted the file; try again, or stop the node first",
@@ -134,7 +135,8 @@ fn inspect(args: &Inspect) -> Outcome {
 fn check(args: &Check) -> Outcome {
     let (mut data_dir, config) = args.dir.open()?;
     let parts = if data_dir.lock_holder.is_none() { Some(read_parts(&mut data_dir)?) } else { None };
-    // The node may have started during the read. In that case apparent damage may be a write in progress.
+    // Check the lock again, because the node may have started during the read, and a write in progress would look like
+    // damage.
     let report = match (parts, &data_dir.lock_holder) {
         (Some(parts), None) => {
             let names = DiskNames::new(&parts.catalog, config.as_ref());

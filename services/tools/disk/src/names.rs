@@ -19,7 +19,7 @@ pub struct DiskNames {
 }
 
 impl DiskNames {
-    /// Names in the catalog take precedence over those in the configuration.
+    /// Collects region and stream names. Names in the catalog take precedence over those in the configuration.
     pub fn new(
         catalog: &Result<Option<StoredGroup<Catalog>>, StoreError>,
         config: Option<&NodeConfig>,

@@ -1,8 +1,8 @@
 //! Converts fetched Kafka batches into batches that Meridian accepts.
 //!
-//! Markers and aborted transactions are dropped. A batch keeps its records byte for byte unless it has holes, uses log
-//! append time, is too large, or is one of several small ones in a row, each of which would wait for its own disk
-//! write.
+//! Transaction markers and aborted transactions are dropped. A batch's records are reused byte for byte, unless the
+//! batch has offset gaps, uses log append time or is too large. Consecutive small batches are merged, because each
+//! would wait for its own disk write.
 
 use std::collections::HashSet;
 
@@ -17,8 +17,8 @@ use crate::offset_map::{KafkaOffset, OffsetRun};
 
 /// Consecutive batches smaller than this are merged.
 const SMALL_BATCH_BYTES: usize = 4 * 1024;
-/// The size limit of a rebuilt batch. With the event limit below, it ensures that the offset runs of batches sent
-/// together fit in one journal entry.
+/// Size limit of a re-encoded batch. Together with `MAX_REBUILT_BATCH_EVENTS`, it keeps the offset runs of one publish
+/// request small enough for one journal entry.
 const MAX_REBUILT_BYTES: usize = 256 * 1024;
 const MAX_REBUILT_EVENTS: u32 = 4000;
 /// Lenient limits for decoding Kafka's batches. Events over Meridian's limits are detected when they are re-encoded.
@@ -43,7 +43,8 @@ pub(crate) struct FetchedRecords {
 pub(crate) struct ConvertedBatch {
     pub batch: Bytes,
     pub events: u32,
-    /// The Kafka offsets of the batch's events, which are numbered from 0.
+    /// The Kafka offsets of the batch's events, as runs of consecutive offsets. The first event in the batch has number
+    /// 0.
     pub steps: Vec<OffsetRun>,
 }
 
@@ -55,7 +56,7 @@ pub(crate) struct Conversion {
     pub next: KafkaOffset,
     /// The offsets of events that were skipped for exceeding Meridian's limits.
     pub skipped: Vec<KafkaOffset>,
-    /// The reason why the record at `next` cannot be copied.
+    /// Why the Kafka record at `next_offset` cannot be copied, or `None` if conversion succeeded.
     pub error: Option<ConvertError>,
 }
 
@@ -73,8 +74,8 @@ impl From<BatchError> for ConvertError {
     }
 }
 
-/// Converts the committed events from offset `from` up to the first error. `event_bytes` is the stream's event size
-/// limit.
+/// Converts the committed events from `start_offset` up to the first error. `max_event_bytes` is the stream's event
+/// size limit.
 pub(crate) fn convert(
     fetched: FetchedRecords,
     from: KafkaOffset,
@@ -93,7 +94,7 @@ pub(crate) fn convert(
 
 struct Converter {
     conversion: Conversion,
-    /// The batch that is being rebuilt, and its offset runs.
+    /// The batch that is being re-encoded, and the Kafka offsets of its events.
     open: Option<(BatchBuilder, Vec<OffsetRun>)>,
     /// The destination stream's limits.
     limits: Limits,
@@ -165,7 +166,7 @@ impl Converter {
             self.conversion.skipped.push(offset);
         } else {
             if bytes > EVENT_BYTES {
-                // A large event may need a batch of its own.
+                // Finish the open batch first, because a large event may need a batch of its own.
                 self.close()?;
             }
             let new = || (BatchBuilder::new(codec).with_limits(self.limits), Vec::new());

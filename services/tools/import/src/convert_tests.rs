@@ -66,7 +66,7 @@ fn events(conversion: &Conversion) -> Vec<Event> {
     records.map(|record| record.event).collect()
 }
 
-/// Returns the offsets from the batches' runs, and asserts that they match the events' values.
+/// Returns the Kafka offsets of the converted events, and asserts that each equals its event's value.
 fn offsets(conversion: &Conversion) -> Vec<u64> {
     let batch_offsets = |converted: &ConvertedBatch| {
         let offset_of =
@@ -163,7 +163,8 @@ fn copies_large_events_within_raised_limit() {
     let with_key = |offsets: &[i64], bytes: usize| {
         batch(offsets, Compression::None, |record| record.key = Some(vec![0; bytes].into()))
     };
-    // The first batch is reused unchanged. The second has holes, and its events do not fit in one batch.
+    // The first batch is reused unchanged. The second has offset gaps, so it is re-encoded, and its events do not fit
+    // in one batch.
     let with_holes = batch(&[1, 3], Compression::None, |record| {
         record.key = Some(vec![0; if record.offset == 1 { 100_000 } else { LARGE_EVENT_BYTES - 1 }].into());
     });

@@ -14,7 +14,7 @@ use crate::{ImportError, MAX_CONCURRENT_CALLS};
 /// The delay after a failed fetch, or when the broker leads no partition.
 const IDLE_BACKOFF: Duration = Duration::from_millis(200);
 
-/// The copiers of all partitions, with those of one topic adjacent.
+/// The copiers of all imported partitions, grouped by topic.
 pub(crate) type PartitionCopiers = Vec<Arc<PartitionCopier>>;
 
 /// Copies from one broker until a non-retryable error occurs, and returns that error.
@@ -27,7 +27,8 @@ pub(crate) async fn copy_from_broker(
     loop {
         let mut partitions: PartitionCopiers =
             copiers.borrow().iter().filter(|copier| copier.state().leader == Some(broker)).cloned().collect();
-        // Rotate the order, because only the first partition gets its batch regardless of size.
+        // Rotate the partition order, because Kafka returns an oversized batch only for the first partition in a
+        // fetch.
         rotation = rotation.wrapping_add(1);
         let first = rotation.checked_rem(partitions.len()).unwrap_or_default();
         partitions.rotate_left(first);

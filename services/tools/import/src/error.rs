@@ -33,7 +33,7 @@ pub enum ImportError {
     Publish(#[from] PublishError),
 }
 
-/// Converts a rejection with the reason `absent` into `Ok(None)`.
+/// Converts a rejection with `not_found_reason` into `Ok(None)`.
 pub(crate) fn none_if<T>(absent: Reason, result: Result<T, SdkError>) -> Result<Option<T>, SdkError> {
     match result {
         Err(SdkError::Refused(error)) if error.reason == absent => Ok(None),

@@ -16,8 +16,8 @@ use crate::offset_map::KafkaOffset;
 use crate::partition::{ImportContext, PartitionCopier};
 use crate::selection::Selection;
 
-/// The minimum time between position updates of a group that has members in Kafka. Such a group cannot switch yet, and
-/// each update writes two journal entries.
+/// Minimum time between position updates of a group that still has members in Kafka. Updates are throttled because such
+/// a group cannot switch yet, and each update writes two journal entries.
 const POSITION_SYNC_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The migration status of a group.
@@ -51,7 +51,7 @@ pub enum GroupState {
     Moved,
     /// The group has members in Kafka and also reads from Meridian.
     InBoth,
-    /// The id is too long for a Meridian name, or its escaped name is another group's id.
+    /// The Kafka group id is too long for a Meridian name, or its escaped form equals another group's id.
     BadName,
     /// A Meridian work queue has the group's name.
     Queue,
@@ -71,13 +71,14 @@ type LaneStarts = HashMap<Lane, Offset>;
 pub(crate) struct GroupSync {
     /// The positions last set for each group, and when.
     last_set: HashMap<GroupKey, (Instant, Positions)>,
-    /// Groups that were seen with members on Meridian. They are left alone even while those members restart.
+    /// Groups that were seen with members on Meridian. The import no longer sets their positions, even while those
+    /// members restart.
     had_members: HashSet<GroupKey>,
     /// Groups that the journal records as switched to Meridian.
     moved: HashSet<GroupKey>,
-    /// The cached lane starts of each stream, and when they were fetched.
+    /// The cached earliest retained offsets of each stream, and when they were fetched.
     starts: HashMap<String, (Instant, LaneStarts)>,
-    /// Groups that were already reported for being behind the retained events.
+    /// Groups that the user was already warned about, because their position precedes the earliest retained event.
     warned_behind: HashSet<GroupKey>,
 }
 
@@ -102,8 +103,8 @@ impl GroupSync {
         self.had_members
             .extend(local.iter().filter(|(_, (members, _))| *members > 0).map(|(key, _)| key.clone()));
 
-        // Do not cache the starts of streams with other publishers. A group's position there stops advancing, so
-        // retention catches up with it.
+        // Evict expired lane starts, and those of streams that other clients also publish to. In such a stream a
+        // group's imported position stops advancing, so retention can overtake it.
         let mixed = copiers.values().filter(|(copier, _)| copier.state().tail.mixed_from.is_some());
         let mixed: HashSet<&str> = mixed.map(|(copier, _)| copier.stream.as_str()).collect();
         self.starts.retain(|stream, (at, _)| {
@@ -234,8 +235,8 @@ impl GroupSync {
             self.moved.insert(key);
             return Ok(false);
         }
-        // Record both the old and new positions first, so that the journal has the group's position whenever this run
-        // is killed.
+        // Record both the old and the new positions before changing them, so that the journal matches the group even
+        // if this run is killed midway.
         let offsets: Vec<(Partition, Offset)> =
             desired.iter().map(|(lane, (next, _))| (lane.partition, *next)).collect();
         let mut old_and_new = offsets.clone();
@@ -255,8 +256,8 @@ impl GroupSync {
     }
 }
 
-/// Advances positions to the earliest retained offsets, and returns whether any changed. Otherwise Kafka clients would
-/// be out of range, and by default skip to the end past unread events.
+/// Advances positions to the earliest retained offsets, and returns whether any changed. Without this, Kafka clients
+/// would get an out-of-range error and by default skip to the end, missing unread events.
 fn clamp_to_retained(positions: &mut Positions, starts: &LaneStarts) -> bool {
     let mut was_clamped = false;
     for (lane, (next, _)) in positions {
@@ -267,15 +268,14 @@ fn clamp_to_retained(positions: &mut Positions, starts: &LaneStarts) -> bool {
     was_clamped
 }
 
-/// Returns a group's name on Meridian, which the Kafka listener also uses. `ids` has all group ids, so that no two
-/// groups map to the same name.
+/// Returns a Kafka group's name on Meridian, which the Kafka listener also uses. Returns `None` if the id is too long,
+/// or if its escaped name is in `kafka_group_ids`.
 fn local_group_name(id: &str, ids: &HashSet<String>) -> Option<StreamName> {
     group_ids::name_of(id).ok().filter(|name| name.as_str() == id || !ids.contains(name.as_str()))
 }
 
-/// Returns whether something other than an import moved the group: unobserved members, a commit without membership, or
-/// a reset. In a partition with no `imported` position, this is detected only if the group is further ahead than in
-/// Kafka.
+/// Returns whether something other than an import changed the group's offsets on Meridian, such as a commit or a reset.
+/// In a partition with no imported offset, a change is detected only if the group is further ahead than in Kafka.
 fn has_moved_locally(
     local: &[(Lane, Offset)],
     imported: &[(Partition, Offset)],

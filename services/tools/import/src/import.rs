@@ -24,9 +24,10 @@ use crate::readiness::{Phase, PhaseInputs};
 use crate::{ImportError, MAX_CONCURRENT_CALLS};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A partition's copied count is recorded after it has been idle for this long, which is before retention can empty it.
+/// Idle time after which a partition's count of copied events is written to the journal. It is short enough to precede
+/// retention emptying the partition.
 const CHECKPOINT_IDLE_TIME: Duration = Duration::from_secs(30);
-/// How long a stopping import tries to record the copied counts.
+/// How long a stopping import tries to write each partition's count of copied events to the journal.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The progress of an import.
@@ -54,7 +55,7 @@ pub struct TopicProgress {
     pub copied: u64,
     /// The number of Kafka offsets not copied yet, which is an upper bound on the events.
     pub lag: u64,
-    /// The part of `lag` that waits for a transaction to end.
+    /// The number of uncopied offsets that wait for an open Kafka transaction to end.
     pub uncommitted: u64,
 }
 
@@ -65,7 +66,7 @@ struct ImportedTopic {
 }
 
 impl ImportedTopic {
-    /// Counts the offsets before `ends` that are not copied.
+    /// Counts the uncopied Kafka offsets before `end_offsets`.
     fn uncopied_offsets(&self, ends: &EndOffsets) -> u64 {
         self.partitions
             .iter()
@@ -88,15 +89,15 @@ pub struct Import {
     partitions: watch::Sender<PartitionCopiers>,
     broker_tasks: JoinSet<ImportError>,
     brokers: BTreeSet<BrokerId>,
-    /// The stable offsets to reach next, and when they were observed.
+    /// The last stable offsets in Kafka that the copy must reach next, and when they were observed.
     target: Option<(Instant, EndOffsets)>,
-    /// The observation time of the last target that was reached.
+    /// The time up to which all events committed in Kafka are copied. `None` until the import first catches up.
     reached_at: Option<Instant>,
     /// The current end offsets, and the time since which they are unchanged.
     ends: (Instant, EndOffsets),
     /// The last known end offsets, including those of deleted topics.
     last_ends: EndOffsets,
-    /// When the next poll is due. `last_poll_at` is the time of the last successful one.
+    /// When the next poll of Kafka's metadata and offsets is due.
     next_poll_at: Instant,
     last_poll_at: Instant,
 }
@@ -177,8 +178,8 @@ impl Import {
         Ok(Err(reason))
     }
 
-    /// Stops the import and records the copied counts. A failure to record has the same effect as a kill, and a later
-    /// run reports it if it matters.
+    /// Stops the import and writes each partition's count of copied events to the journal. If that write fails, the
+    /// next run recovers as it does after a kill.
     pub async fn stop(self) {
         let partitions = self.all_partitions();
         partitions.iter().for_each(|copier| copier.stop());
@@ -200,7 +201,7 @@ impl Import {
         let shared = Arc::clone(&self.planner.shared);
         check_streams(&shared, &self.imported).await?;
         let kafka_topics = shared.kafka.topics().await?;
-        // Update leaders first, so that a new topic that is not ready delays no other.
+        // Update leaders before adding topics, so that a new topic that is not ready does not delay the existing ones.
         self.update_leaders(&kafka_topics)?;
         if self.add_new_topics(&kafka_topics).await? {
             self.update_leaders(&kafka_topics)?;
@@ -210,14 +211,16 @@ impl Import {
             partitions.iter().map(|copier| (copier.topic_partition.clone(), copier.state().leader)).collect();
         checkpoint_partitions(&shared, &partitions).await?;
         let now = Instant::now();
-        // Read the ends before the stable offsets, or events that arrive in between would appear uncommitted.
+        // Read the end offsets before the last stable offsets. Otherwise events that arrive in between would appear
+        // uncommitted.
         let ends = shared.kafka.list_offsets(&leaders, OffsetSpec::End).await?;
         let stable = shared.kafka.list_offsets(&leaders, OffsetSpec::Stable).await?;
         self.last_ends.extend(ends.clone());
         if self.ends.1 != ends {
             self.ends = (now, ends.clone());
         }
-        // Update the target before syncing groups, so that their positions cover everything that was reached.
+        // Update the catch-up target before syncing groups, so that group positions cover all events reported as
+        // copied.
         let has_reached = |target: &EndOffsets| {
             partitions.iter().all(|copier| {
                 target.get(&copier.topic_partition).is_some_and(|end| *end <= copier.state().next)
@@ -385,7 +388,7 @@ async fn check_streams(
     Ok(())
 }
 
-/// Records the start offsets of new partitions, and the copied counts of idle ones.
+/// Writes to the journal the start offsets of new partitions, and the copied event counts of idle partitions.
 async fn checkpoint_partitions(
     shared: &ImportContext,
     partitions: &PartitionCopiers,

@@ -16,7 +16,7 @@ use crate::offset_map::OffsetMap;
 /// The stream in which imports record their progress.
 pub const JOURNAL_STREAM: &str = "_kafka-import";
 
-/// The journal entries written in this region.
+/// Reads and appends to this region's import journal, the stream in which imports record their progress.
 pub(crate) struct Journal {
     client: Client,
     timeout: Duration,
@@ -32,7 +32,7 @@ struct Reader {
 }
 
 impl Journal {
-    /// Reads the existing entries without changing anything.
+    /// Opens the journal and reads its existing entries, without writing anything.
     pub async fn open(client: &Client, timeout: Duration) -> Result<Self, ImportError> {
         let options = ConsumerOptions { timeout, ..ConsumerOptions::default() };
         let reader = Reader { consumer: client.consumer(JOURNAL_STREAM, options)?, next: Offset::ZERO };
@@ -48,7 +48,7 @@ impl Journal {
         Ok(journal)
     }
 
-    /// Reads the entries that other runs have appended since the last read.
+    /// Reads the journal entries that other import runs have appended since the last read.
     pub async fn refresh(&self) -> Result<(), ImportError> {
         let Some(latest) = none_if(Reason::StreamNotFound, self.client.latest(JOURNAL_STREAM).await)? else {
             return Ok(());
@@ -74,7 +74,7 @@ impl Journal {
         self.check_ownership((name, stream))
     }
 
-    /// Fails if the entries read so far show that another run owns the stream.
+    /// Fails if the journal entries read so far show that another import run owns the stream.
     pub fn check_ownership(&self, (name, stream): (&str, StreamId)) -> Result<(), ImportError> {
         if self.state().stream(stream).is_some_and(|recorded| recorded.run == self.run) {
             return Ok(());

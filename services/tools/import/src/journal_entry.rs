@@ -20,16 +20,17 @@ pub(crate) struct JournalEntry {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum JournalRecord {
-    /// The run claims the stream for this topic. Later entries of other runs are ignored.
+    /// The import run claims the stream for this Kafka topic. Later entries from other runs are ignored.
     Takes(SourceTopic),
     /// The Kafka offsets of the events that the run is about to store.
     Offsets { partition: Partition, steps: Vec<OffsetRun> },
-    /// Cancels the last `Offsets` record, because the previous run had already stored events with those numbers.
+    /// Cancels the last `Offsets` record, because the previous import run had already stored the events that it
+    /// describes.
     Undo { partition: Partition },
-    /// Exactly `copied` events are copied, and no more will be without a `Stores` record. Used once retention has
-    /// deleted the batches that show the count.
+    /// Checkpoint: exactly `copied` events are copied, until a `Stores` record follows. Needed once retention has
+    /// deleted the batches from which the count is normally derived.
     Rests { partition: Partition, copied: u64 },
-    /// More events are about to be stored, so the recorded count is no longer exact.
+    /// More events are about to be stored, so the count in the last `Rests` checkpoint is no longer exact.
     Stores { partition: Partition },
     /// The import state of one of the stream's groups.
     Group { name: String, is: GroupRecord },
@@ -40,16 +41,16 @@ pub(crate) enum JournalRecord {
 pub(crate) struct CopiedCount {
     /// A lower bound on the number of copied events.
     pub copied: u64,
-    /// Whether `copied` is the exact number.
+    /// Whether `copied_events` is exact rather than a lower bound.
     pub is_exact: bool,
 }
 
 /// The recorded state of a Meridian group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct GroupRecord {
-    /// Distinguishes the group from a deleted one with the same name.
+    /// The group's creation time, which distinguishes it from a deleted group with the same name.
     pub created_ms: u64,
-    /// The positions that an import set. During an update, both the old and the new ones.
+    /// The group's offsets that an import set. During an update, contains both the old and the new offsets.
     pub at: Vec<(Partition, Offset)>,
     pub has_moved: bool,
 }

@@ -21,14 +21,14 @@ impl KafkaOffset {
         Self(self.0.saturating_add(events))
     }
 
-    /// Returns how many offsets this is behind `later`, or 0 if it is ahead.
+    /// Returns how many offsets `self` is behind `later_offset`, or 0 if it is ahead.
     pub fn distance_to(self, later: Self) -> u64 {
         later.0.saturating_sub(self.0)
     }
 }
 
-/// The start of a run of consecutive offsets, as (event number, Kafka offset). The run extends to the start of the next
-/// one.
+/// The start of a run of consecutive Kafka offsets, as (index among the copied events, Kafka offset). A run extends to
+/// the start of the next run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct OffsetRun(pub u64, pub KafkaOffset);
 
@@ -37,7 +37,7 @@ impl OffsetRun {
         self.1.plus(number.saturating_sub(self.0))
     }
 
-    /// Appends this run, unless the last one already implies it.
+    /// Appends this run to `runs`, unless it merely continues their last run.
     pub fn append_to(self, runs: &mut Vec<Self>) {
         if runs.last().is_none_or(|last| last.offset_of(self.0) != self.1) {
             runs.push(self);
@@ -45,12 +45,12 @@ impl OffsetRun {
     }
 }
 
-/// The offset runs of a partition. They are recorded before their events are stored, so the last ones may describe
-/// events that never were.
+/// Maps a partition's copied events to their Kafka offsets. Offsets are recorded before the events are stored, so the
+/// last runs may describe events that were never stored.
 #[derive(Debug, Default)]
 pub(crate) struct OffsetMap {
     runs: Vec<OffsetRun>,
-    /// The number of runs that the last change kept, and the runs that it removed.
+    /// State for undoing the last `apply`: how many runs it kept, and the runs that it removed.
     undo_state: Option<(usize, Vec<OffsetRun>)>,
 }
 
@@ -67,7 +67,7 @@ impl OffsetMap {
         after.first().map_or(number, |next| number.min(next.0))
     }
 
-    /// Returns whether the map equals `runs` from their start up to event number `last`.
+    /// Returns whether the map already equals `runs`, from their start up to `last_event_number`.
     pub fn matches(&self, runs: &[OffsetRun], last: u64) -> bool {
         let Some((first, rest)) = runs.split_first() else { return true };
         self.offset_of(first.0) == Some(first.1)
@@ -82,7 +82,7 @@ impl OffsetMap {
         runs.iter().for_each(|run| run.append_to(&mut self.runs));
     }
 
-    /// Reverts the last change.
+    /// Reverts the last `apply`.
     pub fn undo(&mut self) {
         if let Some((kept_count, removed)) = self.undo_state.take() {
             self.runs.truncate(kept_count);
@@ -90,7 +90,7 @@ impl OffsetMap {
         }
     }
 
-    /// Counts the runs that start at or before `number`.
+    /// Counts the runs that start at or before `event_number`.
     fn count_up_to(&self, number: u64) -> usize {
         self.runs.partition_point(|run| run.0 <= number)
     }

@@ -1,5 +1,5 @@
-//! Copies one partition: records the offsets of fetched events in the journal, and then publishes their batches. An
-//! event is only ever sent under the number that the journal gives it.
+//! Copies one partition: records the Kafka offsets of fetched events in the journal, and then publishes their batches.
+//! Each event is always published with the sequence number that the journal assigns it, so retries cannot duplicate it.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -58,8 +58,8 @@ pub(crate) struct PartitionCopier {
     /// The largest event that the stream accepts.
     event_bytes: usize,
     state: Mutex<CopierState>,
-    /// Held while storing, because a partition's old and new leader may both respond. The value is true once this run
-    /// has stored a batch.
+    /// Serialises stores, because a partition's old and new leader may both respond. The flag is true once this import
+    /// run has stored a batch.
     store_lock: tokio::sync::Mutex<bool>,
 }
 
@@ -72,9 +72,10 @@ pub(crate) struct CopierState {
     pub leader: Option<BrokerId>,
     /// The time since which fetching has failed, and the latest error.
     pub read_error: Option<(Instant, String)>,
-    /// When `tail` last changed, or `None` while batches that it does not count may be in flight.
+    /// When `tail` last changed. `None` while batches may be in flight that `tail` does not count yet.
     stable_since: Option<Instant>,
-    /// True if the journal may hold an exact count, which must be invalidated before more is stored.
+    /// True if the journal may hold an exact count of copied events, which must be invalidated before more events are
+    /// stored.
     is_checkpointed: bool,
     is_stopped: bool,
 }
@@ -117,8 +118,8 @@ impl PartitionCopier {
         self.state.lock().leader = leader;
     }
 
-    /// Returns whether the journal records the copy's start offset. Events that Kafka deletes after that offset count
-    /// as lost.
+    /// Returns whether the journal records the Kafka offset at which copying starts. If Kafka deletes uncopied events
+    /// after that offset, they count as lost.
     pub fn has_start_offset(&self) -> bool {
         let copied = self.state().tail.copied;
         self.shared
@@ -137,14 +138,15 @@ impl PartitionCopier {
         self.state.lock().is_stopped = true;
     }
 
-    /// Records the copied count, if nothing was stored for the duration `after`.
+    /// Writes the count of copied events to the journal, if nothing was stored for `min_idle_time`.
     pub async fn checkpoint(&self, after: Duration) -> Result<(), ImportError> {
         let is_due = |state: &CopierState| {
             let is_recorded =
                 self.recorded_count() == CopiedCount { copied: state.tail.copied, is_exact: true };
             !is_recorded && state.stable_since.is_some_and(|since| since.elapsed() >= after)
         };
-        // Only a stopped copier waits for batches in flight.
+        // A running copier returns early if no checkpoint is due. A stopped copier takes the lock anyway, to wait for
+        // batches in flight.
         let before = self.state();
         if !before.is_stopped && !is_due(&before) {
             return Ok(());
@@ -164,8 +166,8 @@ impl PartitionCopier {
         self.shared.journal.state().count(self.lane.stream, self.lane.partition)
     }
 
-    /// Translates a reader's Kafka offset into a stream offset, capped at the copied end. It is also capped at the
-    /// first event of another publisher, so the reader may get duplicates but misses nothing.
+    /// Translates a consumer's Kafka offset into a stream offset, capped at the end of the copied events. It is also
+    /// capped at the first event of another publisher, so the consumer may get duplicates but misses nothing.
     pub fn translate_offset(&self, next: KafkaOffset) -> Offset {
         let CopiedTail { copied, mixed_from, .. } = self.state().tail;
         let number = self
@@ -175,7 +177,7 @@ impl PartitionCopier {
         Offset(number.min(copied).min(mixed_from.map_or(copied, |from| from.0)))
     }
 
-    /// Handles the result of a fetch from offset `from`. Returns `false` if the partition is temporarily unreadable.
+    /// Handles the result of a fetch from `fetch_offset`. Returns `false` if the partition is temporarily unreadable.
     pub async fn on_fetch(&self, from: KafkaOffset, read: FetchResult) -> Result<bool, ImportError> {
         let mut has_stored = self.store_lock.lock().await;
         let outcome = match read {
@@ -199,7 +201,7 @@ impl PartitionCopier {
         (&self.stream, self.lane.stream)
     }
 
-    /// Resumes after the events that the stream already has.
+    /// Reads the end of the destination partition, so that copying resumes after the events that it already has.
     async fn load_tail(&self, latest: &Latest, recorded: CopiedCount) -> Result<(), ImportError> {
         let ImportContext { client, journal, timeout, skips, .. } = &*self.shared;
         let checkpoint = (recorded, skips.assume_import_only);
@@ -252,8 +254,8 @@ impl PartitionCopier {
         converted.error.map_or(Ok(()), |blocker| Err(self.to_error(&blocker, converted.next)))
     }
 
-    /// Advances to a later Kafka offset. The skip is recorded, or a later run would report lost events once Kafka
-    /// deletes the range.
+    /// Advances to a later Kafka offset and records the skip in the journal. Otherwise a later run would report lost
+    /// events once Kafka deletes the skipped range.
     async fn skip_to(&self, next: KafkaOffset) -> Result<(), ImportError> {
         let copied = self.state().tail.copied;
         self.record_offsets(vec![OffsetRun(copied, next)], copied).await?;
@@ -271,8 +273,8 @@ impl PartitionCopier {
         journal.append(self.target(), JournalRecord::Offsets { partition, steps }).await.map(|()| true)
     }
 
-    /// Publishes batches, after which reading continues at `next`. Returns `false` if another run stored them first, in
-    /// which case the copy resumes after its events.
+    /// Publishes batches, after which fetching continues at `next_offset`. Returns `false` if another import run stored
+    /// them first, in which case copying resumes after that run's events.
     async fn send(
         &self,
         converted: &[ConvertedBatch],
@@ -293,7 +295,8 @@ impl PartitionCopier {
             self.state.lock().is_checkpointed = false;
         }
         let has_recorded = self.record_offsets(steps, end).await?;
-        // The count is exact, because anything stored from now on is too recent to have been deleted.
+        // Treat the count of copied events as exact, because retention cannot yet have deleted anything stored from
+        // now on.
         let checkpoint = CopiedCount { copied, is_exact: true };
         if session.producer(end).is_none() {
             session = ProducerSession(copied);
@@ -321,7 +324,7 @@ impl PartitionCopier {
             let latest = client.latest(&self.stream).await?;
             self.load_tail(&latest, checkpoint).await?;
             match rejection {
-                // The producer was idle for so long that the cluster has forgotten it.
+                // Nothing new was stored. If the cluster has expired the idle producer, retry with a new one.
                 Some(error) if self.state().tail.copied == copied => match error.reason {
                     Reason::ProducerExpired if session != ProducerSession(copied) => {
                         session = ProducerSession(copied)

@@ -18,12 +18,13 @@ use crate::partition::{ImportContext, SkipOptions};
 use crate::selection::Selection;
 use crate::settings::KafkaSettings;
 
-/// The label that names the region in which a stream is being imported. The journal cannot do this, because another
-/// region's entries arrive too late.
+/// The stream label that names the region running the import. It is not kept in the journal, because journal entries
+/// from another region may arrive too late to prevent a second import.
 const IMPORT_REGION_LABEL: &str = "kafka-import";
 /// The shortest retention that a stream can have.
 const MIN_RETENTION_MS: u64 = 60_000;
-/// The default `max.message.bytes` since Kafka 2.5, and before it. A stream accepts about this size without a label.
+/// Kafka's default `max.message.bytes` values, since 2.5 and before it. A stream accepts about this size by default, so
+/// these values need no label.
 const DEFAULT_MESSAGE_BYTES: [&str; 2] = ["1048588", "1000012"];
 /// How long planning retries until all partition leaders are reachable.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -59,7 +60,7 @@ pub struct TopicPlan {
 }
 
 impl TopicPlan {
-    /// Describes the topic configuration that the stream takes over besides retention, in Kafka's terms.
+    /// Lists the topic settings other than retention that the stream inherits, under Kafka's setting names.
     pub fn config_summary(&self) -> Vec<String> {
         let label = |name| self.settings.labels.get(name);
         let max_bytes = label(MESSAGE_BYTES_LABEL).map(|bytes| format!("max.message.bytes={bytes}"));
@@ -229,7 +230,7 @@ impl Planner {
         (plan.settings, plan.version) = (row.settings.unwrap_or_default(), row.version);
         let has_events =
             client.latest(&plan.stream).await?.cursor.lanes().any(|(_, next)| next > Offset::ZERO);
-        // Another run may have started since the journal was read.
+        // Reread the journal, because another import run may have started meanwhile.
         journal.refresh().await?;
         let recorded_source = journal.state().stream(StreamId(row.id)).map(|noted| noted.source.clone());
         plan.state = classify_stream(&plan, recorded_source.as_ref(), has_events, &self.region);
@@ -315,8 +316,8 @@ impl Planner {
     }
 }
 
-/// Returns a warning that lists the share groups. Those without members are included, because they may have been
-/// stopped in order to switch.
+/// Returns a warning that lists the share groups, which are not imported. Groups without members are listed too,
+/// because they may have been stopped in order to switch.
 fn share_group_warning(groups: &[Group]) -> Option<String> {
     let names: Vec<&str> =
         groups.iter().filter(|group| group.is_share).map(|group| group.name.as_str()).collect();
@@ -331,8 +332,8 @@ fn share_group_warning(groups: &[Group]) -> Option<String> {
     })
 }
 
-/// Checks whether one of `earlier_streams` still exists. If so, returns a warning when the topic `is_renamed`, and
-/// otherwise an error, because a `--rename` was probably forgotten.
+/// Checks whether the topic is being imported a second time. If one of `earlier_streams` still exists, returns a
+/// warning when the topic `is_renamed`. Otherwise that is an error, because a `--rename` was probably forgotten.
 fn check_second_import(
     plan: &TopicPlan,
     earlier_streams: &[StreamId],
@@ -400,7 +401,8 @@ fn stream_settings(partitions: u32, configs: &TopicConfig) -> v1::StreamSettings
     let list = configs.get("cleanup.policy");
     let policy = CleanupPolicy::from_list(list);
     let limit = |name: &str| configs.get(name)?.parse::<u64>().ok().filter(|_| policy.delete);
-    // Connect and Kafka Streams check that their topics are compacted.
+    // Keep the compaction policy as a label, because Kafka Connect and Kafka Streams check that their topics are
+    // compacted.
     let compacted =
         list.filter(|_| policy.compact).map(|list| (CleanupPolicy::LABEL.to_owned(), list.clone()));
     let max_bytes =

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-/// The copy counts as caught up if it has everything that Kafka had this long ago. Under load it never has everything.
+/// The import counts as caught up if it has every event that Kafka had this long ago. Some lag is allowed because under
+/// load the import never has everything.
 const MAX_CAUGHT_UP_LAG: Duration = Duration::from_secs(10);
 /// Topics without a new event for this long are assumed to have no active publisher.
 const DRAINED_IDLE_TIME: Duration = Duration::from_secs(10);
@@ -10,11 +11,11 @@ const DRAINED_IDLE_TIME: Duration = Duration::from_secs(10);
 /// The phase of a migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// The copy is behind Kafka.
+    /// The import is still behind Kafka.
     Copying,
-    /// The copy has caught up, and groups still read from Kafka.
+    /// The import has caught up, so consumer groups that still read from Kafka can switch.
     ReadersCanSwitch,
-    /// No group reads from Kafka any more.
+    /// No group reads from Kafka any more, so publishers can switch.
     PublishersCanSwitch,
     /// Kafka receives no more events, and all of them are copied.
     Drained,
@@ -23,11 +24,11 @@ pub enum Phase {
 /// The measurements that determine the phase.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PhaseInputs {
-    /// The age of the newest state of Kafka that is fully copied, or `None` if the copy has never caught up.
+    /// How far the import is behind Kafka in time, or `None` if it has never caught up.
     pub time_lag: Option<Duration>,
     /// The number of offsets not copied, including those of open transactions.
     pub lag: u64,
-    /// The time since any partition last grew.
+    /// The time since any Kafka partition last received an event.
     pub idle_for: Duration,
     /// Whether any group has members in Kafka, or has read past the copied events.
     pub has_readers: bool,

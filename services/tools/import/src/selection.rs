@@ -26,7 +26,7 @@ impl FromStr for Pattern {
 pub struct Selection {
     /// Topics selected by name, which must exist.
     pub topics: Vec<String>,
-    /// Patterns that select further topics. If this and `topics` are empty, all topics are selected.
+    /// Patterns that select further topics. If both `include` and `topics` are empty, all topics are selected.
     pub include: Vec<Pattern>,
     /// Patterns that exclude topics, except those listed in `topics`.
     pub exclude: Vec<Pattern>,
@@ -56,7 +56,7 @@ impl Selection {
     }
 
     /// Returns a warning for each pattern that matches nothing, which is probably a typo. `groups` are the groups that
-    /// have read the `selected` topics.
+    /// have read `imported_topics`.
     pub(crate) fn unmatched_patterns(&self, all: &[&str], selected: &[&str], groups: &[&str]) -> Vec<String> {
         let mut warnings = Vec::new();
         for (option, patterns, names, kind) in [

@@ -66,7 +66,7 @@ impl KafkaSettings {
         let file_error = |reason: String| ImportError::Input(format!("{}: {reason}", file.display()));
         let bytes =
             std::fs::read(file).map_err(|error| file_error(format!("cannot read the file: {error}")))?;
-        // Fall back to Latin-1, as Java does.
+        // If the file is not valid Unicode, read it as Latin-1, as Java does.
         let text = meridian_files::decode_text(&bytes)
             .unwrap_or_else(|_| bytes.iter().copied().map(char::from).collect());
         Self::parse_settings(servers, &properties::parse(&text)).map_err(file_error)
@@ -106,7 +106,7 @@ impl KafkaSettings {
     }
 }
 
-/// Returns the first non-empty value among `keys`.
+/// Returns the value of the first property in `keys` that is set and not empty.
 fn first_value<'a>(properties: &'a Properties, keys: &[&str]) -> Option<&'a str> {
     keys.iter().filter_map(|key| properties.get(*key)).map(String::as_str).find(|value| !value.is_empty())
 }

@@ -1,5 +1,5 @@
-//! Finds how much of a partition is copied from its last batches, whose producer and sequence encode the number of
-//! their first event.
+//! Determines how many events of a partition are already copied, by reading the stream's last batches. Each imported
+//! batch's producer id and sequence encode how many events were copied before it.
 
 use std::time::Duration;
 
@@ -10,15 +10,17 @@ use meridian_types::{Offset, Partition, ProducerEpoch, ProducerId};
 use crate::ImportError;
 use crate::journal_entry::CopiedCount;
 
-/// Imports use producer ids from this value up to twice it. Ids issued by nodes have the node's number in higher bits.
+/// Imports use producer ids from this value up to twice this value. They cannot collide with ids issued by nodes, which
+/// have the node's number in higher bits.
 const PRODUCER_ID_BASE: u64 = 1 << 47;
 
-/// The events sent under one producer id, identified by the number of the first.
+/// A range of copied events sent under one producer id. Holds the index of the range's first event among all copied
+/// events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ProducerSession(pub u64);
 
 impl ProducerSession {
-    /// Returns the producer and sequence of a batch that starts at event `number`, or `None` if the sequence would
+    /// Returns the producer and sequence of a batch that starts at `event_number`, or `None` if the sequence would
     /// overflow.
     pub fn producer(self, number: u64) -> Option<Producer> {
         let sequence = Sequence::new(i32::try_from(number.checked_sub(self.0)?).ok()?)?;
@@ -29,7 +31,8 @@ impl ProducerSession {
         })
     }
 
-    /// Returns a batch's session and first event number, or `None` if no import sent it.
+    /// Returns a batch's producer session and the index of its first event among the copied events, or `None` if no
+    /// import sent it.
     fn from_batch(batch: &[u8]) -> Option<(Self, u64)> {
         let view = BatchView::new(batch).ok()?;
         let first = u64::try_from(view.producer_id().0)
@@ -40,23 +43,23 @@ impl ProducerSession {
     }
 }
 
-/// The copied state of a partition.
+/// How far a partition has been copied into its stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CopiedTail {
-    /// The number of copied events, which is also the number of the next one.
+    /// The number of copied events, which is also the index of the next event to copy.
     pub copied: u64,
     pub session: ProducerSession,
-    /// The offset at which events of other publishers start to interleave. From there on, an event's number differs
-    /// from its offset.
+    /// The stream offset at which events of other publishers start to interleave. From there on, a copied event's index
+    /// differs from its stream offset.
     pub mixed_from: Option<Offset>,
 }
 
 /// The state of a backward search from the end of a lane.
 #[derive(Debug, Default)]
 struct TailSearch {
-    /// The session and end number of the last imported batch.
+    /// The producer session of the last imported batch, and the number of events copied up to its end.
     last: Option<(ProducerSession, u64)>,
-    /// The end of the last batch whose event number equals its offset.
+    /// The end offset of the last imported batch that no other publisher's events precede.
     aligned_end: Option<Offset>,
     /// The lowest retained offset read. It may hold a transaction marker or an aborted event.
     first: Option<Offset>,
@@ -80,8 +83,8 @@ impl TailSearch {
         }
     }
 
-    /// Returns the result, or `None` if the copied events were deleted and their count is unknown. `assume_import_only`
-    /// means that the user vouches that no one else has published.
+    /// Returns how far the partition is copied, or `None` if the copied events were deleted and their count is unknown.
+    /// `assume_import_only` means that the user vouches that only imports have published.
     fn tail(&self, end: Offset, recorded: CopiedCount, assume_import_only: bool) -> Option<CopiedTail> {
         if let Some((session, copied)) = self.last {
             let mixed_from =
@@ -101,7 +104,8 @@ impl TailSearch {
     }
 }
 
-/// Reads backwards from the end of this region's lane in growing windows, until the copied state is known.
+/// Reads this region's lane backwards from its end, in growing offset ranges, until it knows how many events are
+/// copied.
 pub(crate) async fn read_tail(
     client: &Client,
     stream: &str,
@@ -133,11 +137,12 @@ pub(crate) async fn read_tail(
                 _ => {}
             }
         }
-        // Readers never receive markers or aborted events, so only a gap shows that events were deleted.
+        // Use gaps to find the first retained offset. Missing offsets alone prove nothing, because consumers never
+        // receive transaction markers or aborted events.
         if retained_from < until {
             search.record_retained(retained_from);
         }
-        // Everything before a deleted event is deleted too.
+        // Stop at the first deleted event, because everything before it is deleted too.
         let Some(first) = search.first.filter(|first| *first <= from) else { break };
         (until, window) = (first, window.saturating_mul(16));
     }

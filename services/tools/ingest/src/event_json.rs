@@ -38,7 +38,7 @@ pub struct EventRow<'a> {
     value: Value<'a>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     headers: Vec<HeaderRow<'a>>,
-    /// Set for a group member if another member may already have processed the event.
+    /// Set when consuming in a group, if another member may already have processed the event.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub may_be_repeated: bool,
 }
@@ -127,7 +127,7 @@ impl<'a> GapRow<'a> {
     }
 }
 
-/// An event in JSON input. The position fields are accepted but ignored.
+/// An event in JSON input. Position fields such as `partition` and `offset` are accepted but ignored.
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 struct InputRow<'a> {
@@ -182,8 +182,8 @@ pub fn is_metadata_row(text: &[u8]) -> bool {
         && (is_event || (row.gap && row.reason.is_some()))
 }
 
-/// Parses a row into an event, or returns `None` for a gap. A string key or value is used as its contents, null as
-/// absent, and other JSON unchanged.
+/// Parses a row of `consume --with-metadata` output into an event, or returns `None` for a gap row. For a key or value,
+/// a JSON string gives its contents, null means absent, and other JSON is kept as text.
 pub fn parse(text: &[u8]) -> Result<Option<Event>, ValueError> {
     let text = std::str::from_utf8(text).map_err(|error| ValueError::Utf8(error.valid_up_to() + 1))?;
     if !text.trim_start().starts_with('{') {

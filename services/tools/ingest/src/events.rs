@@ -36,7 +36,7 @@ pub enum ReadEnd {
 
 /// Reads events from a byte stream.
 pub struct EventReader {
-    /// The raw input. The first read detects its compression and encoding, and moves it to `text`.
+    /// The raw input. The first read detects its compression and encoding, and moves it to `text_reader`.
     raw: Option<decode::BoxedReader>,
     text: Option<decode::BoxedReader>,
     buffer: Vec<u8>,
@@ -46,10 +46,10 @@ pub struct EventReader {
     max_event_bytes: usize,
     /// Number of values read so far, including skipped ones.
     count: u64,
-    /// Whether an event had the key field, or none is required.
+    /// Whether any event so far had the requested key field. Also true if no key field is required.
     has_key: bool,
     has_time: bool,
-    /// Whether the first events are being buffered until one has the requested fields.
+    /// Whether the first events are being held back until one has the requested key and timestamp fields.
     is_buffering: Arc<AtomicBool>,
 }
 
@@ -76,8 +76,8 @@ impl EventReader {
         }
     }
 
-    /// Returns the next events, stopping when the chunk is full, more input is needed, or the input ends. If a field
-    /// was requested, the first events are buffered until one has it.
+    /// Returns the next events, stopping when the chunk is full, more input is needed, or the input ends. If a key or
+    /// timestamp field was requested, the first events are held back until one has it.
     pub fn next_chunk(&mut self) -> (Vec<InputEvent>, Option<ReadEnd>) {
         let (mut lines, mut bytes) = (Vec::new(), 0);
         loop {
@@ -114,7 +114,8 @@ impl EventReader {
                     None
                 }
                 Next::Invalid(SyntaxError { line, reason, is_line }) => {
-                    // After valid values, treat the error as invalid JSON instead of as another format.
+                    // Detect other formats only at the start of the input. After valid values, the error is just
+                    // invalid JSON.
                     let prefix: &[u8] = if self.count == 0 { self.values.remaining() } else { b"" };
                     let format_hint = format::detect(prefix);
                     let can_be_skipped = is_line && format_hint.is_none();
@@ -163,7 +164,8 @@ impl EventReader {
             |reason| InputError { number, reason, events_before: self.count - 1, is_skippable: true };
         let ReadOptions { fields, format, headers, trace, .. } = &mut self.options;
         if *format == InputFormat::Auto {
-            // A requested field refers to the JSON object itself, so do not detect metadata in that case.
+            // Skip detection of `consume --with-metadata` rows if a key or timestamp field was requested, because that
+            // field refers to the whole JSON object.
             let is_row = fields.key.is_none() && fields.time.is_none() && event_json::is_metadata_row(&text);
             *format = if is_row { InputFormat::WithMetadata } else { InputFormat::Verbatim };
         }
@@ -196,12 +198,12 @@ impl EventReader {
         ReadEnd::Invalid(InputError { number, reason, events_before: self.count, is_skippable })
     }
 
-    /// Returns whether a requested field has not appeared in any event yet.
+    /// Returns whether a requested key or timestamp field has not appeared in any event yet.
     fn lacks_field(&self) -> bool {
         !(self.has_key && self.has_time)
     }
 
-    /// Returns the chunk, or an error without any events if none of them has a requested field.
+    /// Returns the chunk, or an error and no events if none of them has the requested key or timestamp field.
     fn check_fields(
         &mut self,
         lines: Vec<InputEvent>,
@@ -399,7 +401,7 @@ mod tests {
         let (lines, invalid) = read(format!("1\n\"{}\"\n", "x".repeat(EVENT_BYTES - 1)));
         assert_eq!(lines.len(), 1);
         assert_eq!(invalid.map(|b| (b.number, b.reason)), Some((2, too_large_message(EVENT_BYTES))));
-        // The key counts towards the limit.
+        // The event's key counts towards the size limit.
         let (_, invalid) =
             read_with(format!("{{\"k\":\"{}\"}}", "x".repeat(EVENT_BYTES / 2)), with_key_field("k"));
         assert_eq!(invalid.map(|b| b.reason), Some(too_large_message(EVENT_BYTES)));

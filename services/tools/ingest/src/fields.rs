@@ -48,7 +48,8 @@ pub struct FieldNames {
 /// The key and timestamp extracted from a value.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FieldValues {
-    /// The contents of a string, or the JSON text of a number or boolean. `None` if the field is null or missing.
+    /// The event key: the contents of a string field, or the JSON text of a number or boolean. `None` if the field is
+    /// null or missing.
     pub key: Option<Bytes>,
     /// The event's timestamp. `None` if the field is null or missing.
     pub time: Option<Timestamp>,
@@ -119,7 +120,7 @@ pub fn from_json_error(error: &serde_json::Error) -> ValueError {
 pub fn json_error_reason(error: &serde_json::Error) -> String {
     let text = error.to_string();
     match text.split(" at line ").next().unwrap_or(&text) {
-        // This error follows a trailing comma or a name in other quotes.
+        // Reword serde's message, which typically follows a trailing comma or a field name in single quotes.
         "key must be a string" => "expected a field name in double quotes".to_owned(),
         reason => reason.to_owned(),
     }

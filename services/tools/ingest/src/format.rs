@@ -49,7 +49,7 @@ const SIGNATURES: &[(&[u8], &str)] = &[
     (b"<", "the input is XML or HTML; convert it to JSON first"),
 ];
 
-/// Offset and value of the magic bytes in a tar archive.
+/// Byte offset and value of the magic bytes in a tar archive.
 const TAR_SIGNATURE: (usize, &[u8]) = (257, b"ustar");
 
 /// A heuristic that tests whether text is in a particular format.
@@ -142,7 +142,7 @@ fn is_log(text: &[u8]) -> bool {
     let strip_punctuation =
         |word: &str| word.trim_matches(['[', ']', ':', '<', '>', '(', ')', '|']).to_owned();
     let words: Vec<String> = line.split_whitespace().take(4).map(strip_punctuation).collect();
-    // A line with only a time is more likely CSV or a value.
+    // Require several words, because a line with only a timestamp is more likely CSV or a JSON value.
     words.len() > 1
         && !line.starts_with(['{', '"'])
         && (is_time(&words[0])

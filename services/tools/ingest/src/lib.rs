@@ -52,7 +52,7 @@ pub struct InputError {
 pub struct ReadOptions {
     /// JSON fields that provide the key and the timestamp.
     pub fields: FieldNames,
-    /// Whether to publish even if no event has those fields.
+    /// Whether to publish even if no event has the key or timestamp field named in `fields`.
     pub allow_missing: bool,
     pub format: InputFormat,
     /// Headers added to every event.
@@ -73,7 +73,7 @@ pub enum InputFormat {
     Auto,
     /// Each JSON value, including an array, is one event value.
     Verbatim,
-    /// Each value is an event with its key, timestamp and headers.
+    /// Each JSON value is an event with its key, timestamp and headers, as `consume --with-metadata` prints it.
     WithMetadata,
     /// Each line of plain text is one event value.
     Text,
@@ -90,9 +90,9 @@ pub struct Input {
     pub size: Option<u64>,
     /// Number of bytes read so far.
     pub position: Arc<AtomicU64>,
-    /// Whether the values were detected as events with metadata.
+    /// Whether the input was detected as `consume --with-metadata` output.
     pub has_metadata: Arc<AtomicBool>,
-    /// Whether events are being buffered until one has the requested field.
+    /// Whether the first events are being held back until one has the requested key or timestamp field.
     pub is_buffering: Arc<AtomicBool>,
     bytes: decode::BoxedReader,
 }

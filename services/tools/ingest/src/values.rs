@@ -25,8 +25,7 @@ pub struct SyntaxError {
     pub line: u64,
     /// Description of the error.
     pub reason: String,
-    /// Whether the input is line-delimited, so that the next value starts on the next line. That is unknown if values
-    /// span lines.
+    /// Whether the input has one value per line, so that reading can resume on the next line after this error.
     pub is_line: bool,
 }
 
@@ -67,7 +66,7 @@ pub struct ValueSplitter {
     /// Input that has been fed but not consumed yet.
     buffer: BytesMut,
     is_eof: bool,
-    /// Line of the start of `buffer`, counted from 1. `column` is the number of bytes already consumed on that line.
+    /// Line number at the start of `buffer`, counted from 1.
     line: u64,
     column: usize,
     /// Whether arrays are split into their elements. `None` until the first value decides it.
@@ -79,7 +78,7 @@ pub struct ValueSplitter {
     is_text: bool,
     /// Maximum length of a value's text, in bytes.
     max_len: usize,
-    /// Buffer length at the last attempt that found no complete value.
+    /// Buffer length in bytes at the last parse attempt that found no complete value.
     incomplete_len: usize,
 }
 
@@ -183,16 +182,16 @@ impl ValueSplitter {
         }
     }
 
-    /// Skips whitespace and array punctuation, and returns the offset at which the next value starts.
+    /// Skips whitespace and array punctuation, and returns the byte offset at which the next value starts.
     fn seek_value(&mut self) -> Result<usize, Next> {
         loop {
             let blank = self.buffer.iter().take_while(|byte| byte.is_ascii_whitespace()).count();
-            // Keep the whitespace before a value on its own line for now.
+            // Discard only whole blank lines, because a value on its own line keeps its leading whitespace.
             let lines =
                 self.buffer[..blank].iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1);
             self.discard(lines);
             let start = blank - lines;
-            // Concatenated files still contain their byte order marks.
+            // Skip byte order marks between values, which remain when files are concatenated.
             if self.buffer[start..].starts_with(BYTE_ORDER_MARK) {
                 self.discard(start + BYTE_ORDER_MARK.len());
                 self.column = 0;
@@ -216,8 +215,8 @@ impl ValueSplitter {
         }
     }
 
-    /// Returns whether the leading array should be split into elements, because it is the only value or spans lines. If
-    /// other lines follow it, it is one value. `None` if more input is needed.
+    /// Returns whether a leading array should be split into its elements, or `None` if more input is needed. It is
+    /// split if it spans several lines or is the whole input, but not if it is one line of many.
     fn is_element_array(&self, start: usize) -> Option<bool> {
         let text = &self.buffer[start..];
         let line = self.line_end().map_or(text, |end| &self.buffer[start..end]);
@@ -259,7 +258,7 @@ impl ValueSplitter {
         }
     }
 
-    /// Returns the given range as a value, and consumes the input up to `next`.
+    /// Returns the byte range `value` of the buffer as a value, and consumes the first `consumed_len` bytes.
     fn emit(&mut self, value: std::ops::Range<usize>, next: usize) -> Next {
         let line = self.line;
         self.track_position(next);
@@ -280,7 +279,8 @@ impl ValueSplitter {
     /// Reports an error at the current position, with `message` or else the parser's message.
     fn syntax_error(&mut self, message: Option<&str>) -> Next {
         let error = parse_error(&self.buffer);
-        // Wait for the whole line: it gives a better message, and a truncated number may still become valid.
+        // Wait for the rest of the line before reporting the error, because that gives a better message and a
+        // truncated number may still become valid.
         let lines = self.buffer.iter().filter(|byte| **byte == b'\n').count();
         let is_in_last_line = error.as_ref().filter(|_| message.is_none()).map_or(1, Error::line) > lines;
         if is_in_last_line && !self.is_eof && self.buffer.len() <= self.max_len {
@@ -328,7 +328,7 @@ impl ValueSplitter {
     }
 }
 
-/// Returns the end offset of the first JSON value in `text`.
+/// Returns the byte offset at which the first JSON value in `text` ends.
 fn end_of_value(text: &[u8]) -> Result<usize, Error> {
     let mut values = Deserializer::from_slice(text).into_iter::<IgnoredAny>();
     values.next().transpose()?;

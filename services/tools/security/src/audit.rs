@@ -13,7 +13,7 @@ use meridian_terminal::{human, output, timestamp};
 use meridian_types::{TenantName, Timestamp};
 use serde_json::Value;
 
-/// `meridian audit`.
+/// Arguments for `meridian audit`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// Keep printing new audit events until Ctrl-C.
@@ -72,7 +72,7 @@ pub async fn run(args: Args) -> Outcome {
     }
 }
 
-/// Reads the records that the region already stores, sorted by time.
+/// Reads the audit records that the region already stores, sorted by time.
 async fn read_history(
     consumer: &mut Consumer,
     calls: &mut CallTracker,
@@ -96,7 +96,7 @@ async fn read_history(
     Ok(history)
 }
 
-/// An audited call, with its latest event.
+/// An audited API call, with its latest audit event.
 #[derive(Clone, Debug, PartialEq)]
 struct Record {
     /// The time at which the call arrived.
@@ -106,7 +106,7 @@ struct Record {
     json: String,
 }
 
-/// Merges the events of each call into one record, ignoring duplicates.
+/// Merges the request and completion audit events of each API call into one record, ignoring duplicates.
 #[derive(Debug, Default)]
 struct CallTracker {
     /// Calls whose outcome is not known yet, by id.
@@ -115,7 +115,7 @@ struct CallTracker {
 }
 
 impl CallTracker {
-    /// Processes an event and returns the call that it completes, if any.
+    /// Processes an audit event and returns the call that it completes, if any.
     fn apply(&mut self, json: &[u8]) -> Option<Record> {
         let event: AuditEvent = serde_json::from_slice(json).ok()?;
         let json = String::from_utf8_lossy(json).into_owned();

@@ -169,7 +169,8 @@ impl CaDirArgs {
         Ok(AuthorityDir::open(&self.dir)?)
     }
 
-    /// Prints how to revoke replaced certificates, and warns if the CA's expiry shortened the new ones.
+    /// Prints how to revoke replaced certificates, and warns if the CA's expiry shortened the new certificates'
+    /// validity.
     fn print_notes(&self, issued: &[IssuedCertificate]) {
         let replaced = issued.iter().filter_map(|issued| issued.replaced.as_ref());
         let replaced: Vec<String> = replaced.map(CertificateNames::serial_text).collect();

@@ -65,13 +65,12 @@ impl Failure {
     }
 }
 
-/// Advice for errors in which the cluster cannot authenticate the caller or the caller cannot verify the cluster. Set
-/// before the first request.
+/// Advice appended to authentication and TLS verification errors. Set before the first request.
 static AUTH_ADVICE: OnceLock<String> = OnceLock::new();
 
 /// Sets the advice appended to errors caused by a missing API key, certificate or CA.
 pub fn set_auth_advice(advice: String) {
-    // All clients of a command use the same credentials, so the first advice is kept.
+    // Ignore later calls, because all clients of a command use the same credentials.
     let _ = AUTH_ADVICE.set(advice);
 }
 
@@ -136,7 +135,7 @@ impl From<TlsError> for Failure {
     }
 }
 
-/// Words the errors in terms of command-line options instead of the fields of `Settings`.
+/// Rephrases settings errors to name command-line options instead of the fields of `Settings`.
 impl From<SettingsError> for Failure {
     fn from(error: SettingsError) -> Self {
         Self::input(match error {
@@ -229,13 +228,12 @@ pub fn finish(outcome: Outcome) -> ! {
     if exit == Exit::Terminated {
         exit_by_sigterm();
     }
-    // An incomplete line may still be buffered.
+    // Flush first, because `exit_immediately` would lose a buffered incomplete line.
     let _ = std::io::stdout().flush();
     exit_immediately(exit)
 }
 
-/// Exits without running exit handlers. Those include RocksDB's destructors, which abort if other threads still use the
-/// database.
+/// Exits without running exit handlers, because RocksDB's destructors abort if other threads still use the database.
 #[allow(unsafe_code, reason = "the standard library has no exit without destructors")]
 pub fn exit_immediately(exit: Exit) -> ! {
     // SAFETY: `_exit` takes only an integer and never returns, so no process state is used afterwards.

@@ -50,7 +50,8 @@ pub fn json(value: &impl serde::Serialize) -> Result<(), Failure> {
     line(text)
 }
 
-/// Completes when the reader closes stdout, which a command with nothing to print would not notice otherwise.
+/// Completes when the process reading stdout closes the pipe. Without this, a command that has nothing to print would
+/// not notice.
 pub async fn stdout_closed() {
     let (closed_tx, closed_rx) = tokio::sync::oneshot::channel();
     // `poll` cannot be cancelled, so it runs on a detached thread that ends with the process.

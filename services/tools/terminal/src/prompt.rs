@@ -11,7 +11,8 @@ use nix::sys::socket::{MsgFlags, recv};
 
 use crate::exit::Failure;
 
-/// Time to wait for piped input. A script that pipes in an answer has it ready immediately.
+/// How long to wait for a piped answer on stdin. It is short because a script that pipes in an answer has it ready
+/// immediately.
 const PIPED_INPUT_TIMEOUT_MS: u16 = 500;
 
 /// Returns whether a user is at the terminal. Scripts are not prompted.

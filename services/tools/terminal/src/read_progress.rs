@@ -45,7 +45,7 @@ impl ReadProgress {
         self.set_progress(progress.events, progress.of, progress.bytes);
     }
 
-    /// Reports that `done` of `total` units are complete and `bytes` have been read.
+    /// Shows that `completed_units` of `total_units` are done, and the read rate from `bytes_read`.
     pub fn set_progress(&self, done: u64, total: u64, bytes: u64) {
         let rate = bytes as f64 / self.started_at.elapsed().as_secs_f64().max(0.001);
         let message = format!("{} read, {}/s", human::bytes(bytes), human::bytes(rate as u64));
@@ -70,7 +70,7 @@ impl ReadProgress {
     }
 }
 
-/// Clamps to 100, because the last frame can extend past the compared range.
+/// Returns the completed percentage, capped at 100 because the last frame can extend past the verified range.
 fn percent(done: u64, total: u64) -> u64 {
     (done.saturating_mul(100) / total.max(1)).min(100)
 }

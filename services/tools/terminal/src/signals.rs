@@ -20,13 +20,14 @@ pub struct Signals {
 }
 
 impl Signals {
-    /// Starts listening for a command that exits promptly. The process is terminated after `GRACE_PERIOD`.
+    /// Starts listening for signals, for a command that should exit promptly. The process is terminated
+    /// `EXIT_GRACE_PERIOD` after the first signal.
     pub fn listen() -> Result<Self, Failure> {
         Self::new(CancellationToken::new(), Some(GRACE_PERIOD))
     }
 
-    /// Starts listening for a command that shuts down slowly. The first signal cancels `stop`, and there is no
-    /// deadline.
+    /// Starts listening for signals, for a command that shuts down slowly. The first signal cancels `stop`, and the
+    /// shutdown has no deadline.
     pub fn cancel_on_signal(stop: CancellationToken) -> Result<Self, Failure> {
         Self::new(stop, None)
     }

@@ -68,7 +68,7 @@ pub fn unknown_region(name: &str, regions: &[&str]) -> Failure {
     meridian_sdk::settings::cluster_file::unknown_region(name, regions).into()
 }
 
-/// Converts the result of a request about a stream; see [`stream_failure`].
+/// Converts a stream request's error into a `Failure` that suggests similar names if the stream does not exist.
 pub async fn for_stream<T>(
     admin: &Admin,
     name: &str,
@@ -144,7 +144,7 @@ pub async fn for_grant<T>(admin: &Admin, grant: &Grant, result: Result<T, SdkErr
 
 /// Adds the candidates that resemble `name` to the failure's message.
 pub fn add_suggestions(failure: &mut Failure, name: &str, candidates: &[String]) {
-    // Append to the first line, because the request ID follows on its own line.
+    // Insert the suggestion at the end of the message's first line, because the request ID follows on its own line.
     let line_end = failure.message.find('\n').unwrap_or(failure.message.len());
     failure.message.insert_str(line_end, &among(name, candidates.iter().map(String::as_str)));
 }

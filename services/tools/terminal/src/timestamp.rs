@@ -99,7 +99,7 @@ fn parse_unix(text: &str) -> Option<Timestamp> {
 mod tests {
     use super::*;
 
-    /// 2024-03-04T12:00:00Z.
+    /// 2024-03-04T12:00:00Z in Unix milliseconds.
     const NOON: u64 = 1_709_553_600_000;
 
     fn parse_time(text: &str) -> Result<u64, String> {

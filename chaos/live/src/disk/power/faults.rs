@@ -67,12 +67,12 @@ impl SyncFaults {
         self.rules.lock().ignore = Some(pattern.to_owned());
     }
 
-    /// Stops ignoring syncs. Those already ignored remain without effect.
+    /// Stops ignoring syncs. Data from earlier ignored syncs stays unsynced.
     pub fn stop_ignoring(&self) {
         self.rules.lock().ignore = None;
     }
 
-    /// Blocks syncs of paths that contain `pattern` until [`SyncFaults::release`].
+    /// Blocks syncs of paths that contain `pattern` until [`SyncFaults::release`] is called.
     pub fn block(&self, pattern: &str) {
         let mut rules = self.rules.lock();
         (rules.block, rules.release) = (Some(pattern.to_owned()), None);

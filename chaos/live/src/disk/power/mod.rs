@@ -36,9 +36,9 @@ const FUSE_THREADS: usize = 4;
 /// The unsynced data that a power loss discards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PowerLoss {
-    /// Everything that was not synced.
+    /// All unsynced data is lost.
     All,
-    /// A random subset of the unsynced blocks, some of them torn, chosen by this seed.
+    /// A random subset of the unsynced blocks is lost or torn. The value is the random seed.
     Some(u64),
 }
 

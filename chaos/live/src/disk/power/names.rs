@@ -126,7 +126,7 @@ impl NameTable {
                             deleted.push(metadata.ino());
                             fs::remove_file(backing)?;
                         }
-                        // The entry was moved to a directory that has been synced.
+                        // Nothing to remove, because the entry was moved to a directory that has since been synced.
                         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                         Err(error) => return Err(error),
                     }

@@ -29,9 +29,9 @@ pub trait BackingStore {
 /// The unsynced blocks that a power loss discards.
 #[derive(Debug)]
 pub enum BlockLoss<'a, R> {
-    /// Every unsynced block.
+    /// Every unsynced block is lost.
     All,
-    /// A random subset, with some blocks torn, because a disk may reorder writes.
+    /// A random subset of the unsynced blocks is lost or torn, because a disk may reorder writes.
     Some(&'a mut R),
 }
 

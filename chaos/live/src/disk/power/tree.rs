@@ -239,7 +239,7 @@ impl FileTree {
             SyncOutcome::Sync => page_cache.sync(&mut BackingFile(&cached.file)),
             SyncOutcome::Fail => {
                 page_cache.fail_sync();
-                // EIO
+                // 5 is EIO.
                 Err(io::Error::from_raw_os_error(5))
             }
             SyncOutcome::Abandon => Ok(()),

@@ -100,7 +100,7 @@ pub async fn add_cluster_owner(
     if !gateway.is_audit_enabled() {
         return apply.await;
     }
-    // This change comes from a file and not from an RPC, so the audit record names the CLI command.
+    // Adding an owner is requested through a file, not an RPC, so the audit record names the CLI command.
     let call = Some("auth new-owner".to_owned());
     let event = AuditEvent { call, on: resource, details, ..gateway.audit_event(AuditStage::Requested) };
     // Boxed so that this rare operation does not enlarge the node's startup future.
@@ -261,7 +261,8 @@ impl AccessApi {
         Ok(v1::ListHomeTenantsResponse { home_tenants, next_page_token })
     }
 
-    /// Before a grant outside a principal's only tenant, records that tenant as its home, so that its running clients are not affected.
+    /// If `grant` gives a single-tenant principal access to a second tenant, first records the existing one as its home
+    /// (default) tenant, so that running clients keep using it.
     async fn preserve_home_tenant(&self, grant: &Grant) -> Result<(), ApiError> {
         let state = self.0.catalog().state();
         let (access, principal) = (state.access(), &grant.principal);
@@ -269,7 +270,8 @@ impl AccessApi {
         let by_cluster_owner = self.0.can_see(&Resource::Cluster);
         let may_be_running = access.keys().any(|key| key.principal == *principal)
             || (principal.kind() == PrincipalKind::Service && self.0.config().client_certificates);
-        // A principal is being set up for several tenants: the order of its grants must not choose one.
+        // A principal without clients is still being set up, so the order of its grants must not decide its home
+        // tenant.
         if by_cluster_owner && !may_be_running {
             return Ok(());
         }
@@ -323,7 +325,8 @@ impl AccessApi {
         let after: Option<KeyId> = parse_page_token(&request.page_token)?;
         let state = self.0.catalog().state();
         let rows = state.access().keys_after(after).map(|key| {
-            // Include uses that this node has not yet recorded in the catalog, such as the current call.
+            // Include uses of the API key that this node has not yet recorded in the catalog, such as the current
+            // call.
             let last_used = self.0.used_keys().last_used(key.id).max(key.last_used);
             key_message(&StoredKey { last_used, ..StoredKey::clone(key) })
         });
@@ -334,7 +337,8 @@ impl AccessApi {
     async fn create_grant(&self, grant: Option<v1::Grant>) -> Result<v1::CreateGrantResponse, ApiError> {
         let grant = parse_grant(grant)?;
         self.0.authorize(&grant.resource)?;
-        // The catalog also rejects an invalid grant, but only after the feature level has been raised for it.
+        // Validate here, because the catalog would reject an invalid grant only after the cluster's feature level had
+        // been raised for it.
         grant.check().map_err(|error| ApiError::new(Reason::InvalidArgument, error.to_string()))?;
         self.preserve_home_tenant(&grant).await?;
         let created = self.commit_access_change(AccessChange::CreateGrant(grant)).await?;

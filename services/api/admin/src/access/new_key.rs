@@ -1,6 +1,6 @@
 //! Builds the catalog row of a new API key: its hash and, once all nodes support SCRAM, its SCRAM verifiers.
 //!
-//! Creating a key does not raise the feature level for SCRAM. A node that accepts SCRAM clients does that.
+//! The cluster's feature level is raised for SCRAM by a node that accepts SCRAM clients, not by creating an API key.
 
 use std::time::Duration;
 

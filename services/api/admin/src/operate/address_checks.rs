@@ -29,12 +29,13 @@ use crate::admin::Admin;
 use crate::operate::root_cause::root_cause;
 use meridian_transport::metrics::AddressLabel;
 
-/// Interval between checks. Until a node responds, checks back off from `INITIAL_BACKOFF` to this.
+/// Interval between address checks. While no node responds, the delay doubles from `INITIAL_BACKOFF` up to this
+/// interval.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
-/// Maximum number of nodes that are asked to dial. One success is enough.
+/// Maximum number of other nodes that are asked to dial this node. An address is reachable if any of them connects.
 const MAX_CHECKERS: usize = 5;
-/// Timeouts for dialling one address and for the whole check request.
+/// Timeout for dialling one advertised address.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -54,7 +55,7 @@ fn audience(listener: Listener) -> &'static str {
     }
 }
 
-/// Dials a node's advertised addresses at its request. Rejects calls until the gateway is set.
+/// Dials another node's advertised addresses at that node's request. Rejects calls until `admin` is set during startup.
 #[derive(Clone)]
 pub struct AddressServer {
     admin: Arc<OnceLock<Admin>>,
@@ -62,12 +63,11 @@ pub struct AddressServer {
 }
 
 impl AddressServer {
-    /// Creates a server for the nodes that pass `vetting`.
+    /// Creates a server that accepts only the nodes that pass `peer_validator`.
     pub fn new(admin: Arc<OnceLock<Admin>>, vetting: PeerValidator) -> Self {
         Self { admin, vetting }
     }
 
-    /// The tonic service.
     pub fn into_service(self) -> AddressServiceServer<Self> {
         AddressServiceServer::new(self)
     }
@@ -112,7 +112,8 @@ impl Admin {
         }
     }
 
-    /// Periodically asks other nodes to dial this one, and logs a warning if none can. Never returns.
+    /// Periodically asks other nodes to dial this node's advertised addresses, and logs a warning if none can. Never
+    /// returns.
     pub async fn run_address_checks(self) {
         let mut delay = INITIAL_BACKOFF;
         loop {
@@ -134,7 +135,7 @@ impl Admin {
         let home = state.node(local.node)?.region;
         let mut others: Vec<_> = state.nodes().filter(|node| node.id != local.node).collect();
         if others.is_empty() {
-            // A single node dials itself, and only its client address matters.
+            // The only node of a cluster dials itself. It has no peers, so only its client address matters.
             let mut unreached = self.probe_addresses(local.node).await;
             unreached.retain(|entry| entry.listener() == Listener::Client);
             return Some(unreached);
@@ -198,7 +199,7 @@ impl Admin {
         }
         let mut request = Request::new(v1::GetTopologyRequest {});
         if listener == Listener::Peer {
-            // The call must not be proxied: then any node could answer it.
+            // Name the expected cluster and node, so that any other node at this address rejects the call.
             let cluster = self.local_node().cluster.to_string();
             let cluster =
                 cluster.parse().map_err(|_| "the cluster UUID is not a valid header value".to_owned())?;
@@ -215,7 +216,7 @@ impl Admin {
                     Err(format!("the address belongs to node {responder} of cluster {cluster}"))
                 }
             }
-            // The node was reached and is only busy.
+            // Any Meridian error other than `PeerRefused` shows that the right node was reached.
             Err(status)
                 if ApiError::from_status(&status).is_some_and(|e| e.reason != Reason::PeerRefused) =>
             {
@@ -241,8 +242,8 @@ pub(crate) async fn connect_as_client(address: &str) -> Result<Channel, String> 
     endpoint.connect_with_connector(connector).await.map_err(|error| root_cause(&error))
 }
 
-/// Checks that some Meridian node responds. Without an API key nothing more is available, and other calls would be
-/// rejected at every check.
+/// Checks only that some Meridian node responds on `channel`, because every call other than the health check needs an
+/// API key.
 async fn check_health(channel: Channel) -> Result<(), String> {
     let service = v1::cluster_service_server::SERVICE_NAME.to_owned();
     let response = HealthClient::new(channel).check(HealthCheckRequest { service }).await;

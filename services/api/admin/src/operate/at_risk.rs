@@ -13,7 +13,7 @@ use meridian_reads::backlog::read_at_risk;
 use meridian_reads::backlog::{RiskReport, add_backlog, add_risk};
 use meridian_reads::gather::{Gathered, unserved_shards};
 
-/// Interval at which the ends of this region's shards are sampled.
+/// Interval at which this region's shards are checked for new events, to estimate the events' age.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Admin {
@@ -48,7 +48,7 @@ impl Admin {
         }
     }
 
-    /// Returns the other regions' backlog over all shards of this region.
+    /// Returns the data at risk: what other regions have not yet replicated from any shard of this region.
     pub(crate) async fn at_risk(&self) -> Result<RiskReport, ApiError> {
         let origin = self.host().local_origin();
         let state = self.catalog().state();
@@ -56,7 +56,7 @@ impl Admin {
         self.at_risk_of((0..shards).map(|no| ShardId { origin, no: ShardNo(no) })).await
     }
 
-    /// Returns the other regions' backlog over the given shards.
+    /// Returns the data at risk: what other regions have not yet replicated from `shards`.
     pub(crate) async fn at_risk_of(
         &self,
         shards: impl IntoIterator<Item = ShardId>,

@@ -103,7 +103,7 @@ fn set_link_gauges(metrics: &Metrics, links: &[LinkStatus]) {
 fn set_raft_gauges(metrics: &Metrics, group: &'static str, status: &Status, leader: Option<NodeId>) {
     let label = GroupLabel { group };
     metrics.raft_leader_known.get_or_create(&label).set(leader.is_some().into());
-    // A stopped group does not know its term, and the counter must not decrease.
+    // A stopped Raft group reports no term. Skip it, because the election counter must not decrease.
     if status.role != Role::Stopped {
         metrics.raft_elections.get_or_create(&label).set(status.term);
         let unapplied = status.last_index.unwrap_or(0).saturating_sub(status.applied_index.unwrap_or(0));

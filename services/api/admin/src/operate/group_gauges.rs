@@ -18,11 +18,11 @@ use meridian_gateway::gateway::stream_counts::qualified_stream_name;
 use meridian_groups::runtime::coordinator::{Coordinator, GroupCell};
 use meridian_transport::metrics::{Metrics, StreamGroupLabel};
 
-/// Maximum number of groups that are exported.
+/// Maximum number of consumer groups and queues for which metrics are exported.
 const MAX_GROUPS: usize = 100;
 /// Maximum number of groups whose lag is computed concurrently.
 const MAX_CONCURRENT_LOOKUPS: usize = 16;
-/// A lag that takes longer to compute is omitted, so that the scrape does not time out.
+/// Timeout for computing group lag. A slower group's lag is omitted, so that the metrics scrape does not time out.
 const LAG_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long a scrape waits for [`refresh_group`]. A later result appears in the next scrape.
@@ -40,7 +40,7 @@ struct GroupSnapshot {
 /// The exported values of a group.
 struct GroupMetrics {
     label: StreamGroupLabel,
-    /// The number of events and the age of the oldest in milliseconds, or `None` if unknown.
+    /// The number of unprocessed events and the age of the oldest in milliseconds, or `None` if unknown.
     lag: Option<(u64, u64)>,
     queue: Option<QueueCounts>,
 }
@@ -67,8 +67,8 @@ pub(super) async fn collect_groups(admin: &Admin) {
     set_gauges(admin.metrics(), &groups);
 }
 
-/// Detects what otherwise only member activity would reveal: that another region has taken the group over, or that
-/// events were deleted.
+/// Refreshes a group, so that a takeover by another region or deleted events are noticed even while its members are
+/// idle.
 async fn refresh_group(admin: Admin, coordinator: Arc<Coordinator>, id: GroupId, cell: Arc<GroupCell>) {
     let is_global =
         cell.lock().is_some_and(|state| state.group.as_ref().is_some_and(|group| group.is_global));
@@ -85,7 +85,7 @@ async fn refresh_group(admin: Admin, coordinator: Arc<Coordinator>, id: GroupId,
     Box::pin(admin.groups().skip_hidden_events(&coordinator, &id, &cell)).await;
 }
 
-/// Returns the oldest groups, so that a new group never displaces an exported one.
+/// Returns the `MAX_EXPORTED_GROUPS` oldest groups, so that a new group never displaces one whose metrics are exported.
 fn oldest_groups(admin: &Admin) -> Vec<(Arc<Coordinator>, GroupId, Arc<GroupCell>)> {
     let mut by_age: BTreeMap<(Timestamp, GroupId), _> = BTreeMap::new();
     for coordinator in admin.groups().coordinators().all() {
@@ -102,8 +102,8 @@ fn snapshot_group(admin: &Admin, id: &GroupId, cell: &GroupCell) -> Option<Group
     let stream = catalog.stream(id.stream)?.clone();
     let label =
         StreamGroupLabel { stream: qualified_stream_name(&catalog, id.stream), group: id.name.clone() };
-    // Locking keeps the group in memory. A group whose members have all died gets no requests, and that is when its
-    // lag matters.
+    // Locking also prevents the group's eviction from memory. A group whose members have all died gets no requests,
+    // but still needs its lag exported.
     let state = cell.lock()?;
     let Some(work) = &state.queue_state else {
         let cursor = state.group.as_ref()?.cursor(|_| true);

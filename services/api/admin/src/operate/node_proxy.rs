@@ -25,7 +25,7 @@ const NODE: HeaderName = HeaderName::from_static(NODE_KEY);
 const CLUSTER: HeaderName = HeaderName::from_static(CLUSTER_KEY);
 const PRINCIPAL: HeaderName = HeaderName::from_static(PRINCIPAL_KEY);
 
-/// The source of a call.
+/// Whether a call comes directly from a client or was forwarded by another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Caller {
     Client,
@@ -33,7 +33,8 @@ enum Caller {
     Peer,
 }
 
-/// ClusterService on one of the listeners.
+/// Serves `ClusterService` on the client or peer listener, and forwards client calls that are addressed to another
+/// node.
 #[derive(Clone)]
 pub struct NodeProxy {
     admin: Arc<OnceLock<Admin>>,
@@ -46,7 +47,7 @@ impl NodeProxy {
         Self { admin: Arc::new(OnceLock::from(admin)), caller: Caller::Client }
     }
 
-    /// Creates the proxy for the peer listener. It rejects calls until the gateway is set.
+    /// Creates the proxy for the peer listener. It rejects calls until `admin` is set during startup.
     pub fn for_peers(admin: Arc<OnceLock<Admin>>) -> Self {
         Self { admin, caller: Caller::Peer }
     }
@@ -71,7 +72,7 @@ impl Service<Request<Body>> for NodeProxy {
             return Box::pin(std::future::ready(Ok(Status::from(error).into_http())));
         };
         let caller = self.caller;
-        // A removed node's certificate may remain valid for a long time.
+        // Reject removed nodes explicitly, because their certificates may remain valid for a long time.
         if let Some(node) = ConnectedNode::from_extensions(request.extensions())
             && admin.catalog().state().is_removed(node)
         {
@@ -178,7 +179,7 @@ async fn forward(admin: &Admin, node: &NodeRow, request: Request<Body>) -> Resul
     let cluster = admin.local_node().cluster.to_string();
     let cluster = HeaderValue::try_from(cluster).map_err(|error| unreachable(error.to_string()))?;
     forwarded.headers_mut().insert(CLUSTER, cluster);
-    // The other node authorizes by principal name and never sees the credentials.
+    // Strip the credentials, because the target node authorizes by principal name alone.
     forwarded.headers_mut().remove(AUTHORIZATION);
     forwarded.headers_mut().remove(PRINCIPAL);
     if let Some(principal) = admin.gateway().principal() {
@@ -193,7 +194,7 @@ async fn forward(admin: &Admin, node: &NodeRow, request: Request<Body>) -> Resul
     };
     let response = response.await.map_err(|error| unreachable(root_cause(&error)))?;
     if !response.headers().contains_key(NODE) {
-        // The responder is not a node that serves forwarded calls.
+        // Without the node header, the response did not come from a node that serves forwarded calls.
         let status = Status::from_header_map(response.headers());
         let reason = match status {
             Some(status) if status.code() == Code::Unimplemented => {

@@ -131,7 +131,7 @@ impl Admin {
             disk,
             peer_address,
             client_address,
-            // The node reports its own level once it has joined.
+            // Provisional value: the added node reports its own feature level once it has joined.
             max_feature_level: existing.map_or(state.feature_level(), |existing| existing.max_feature_level),
             added_after_genesis: existing.is_none_or(|existing| existing.added_after_genesis),
             replaces,
@@ -140,7 +140,7 @@ impl Admin {
         Ok(v1::AddNodeResponse { added: existing.is_none() })
     }
 
-    /// Drains a node, or undoes that.
+    /// Starts draining a node, or cancels the drain if `request.undo` is set.
     pub(crate) async fn drain_node(
         &self,
         request: &v1::DrainNodeRequest,
@@ -162,7 +162,7 @@ impl Admin {
     ) -> Result<v1::RemoveNodeResponse, ApiError> {
         let node = NodeId(request.node);
         match self.pending_join(node) {
-            // Use one proposal, so that no shard is placed on the node in between.
+            // Join, drain and remove in one proposal, so that no shard is placed on the node in between.
             Some(join) => {
                 self.check_ready()?;
                 let changes = vec![
@@ -221,13 +221,14 @@ impl Admin {
         let timeout = call_timeout(request.timeout_ms);
         let (region_id, lost) = (region.id, restore.lost.clone());
         self.reject_if_alive(lost.clone(), "start or drain the nodes that are down", timeout / 4).await?;
-        // The caller may reach fewer nodes than this one.
+        // Survey the surviving data again, because the client may reach fewer nodes than this node does.
         let (discovered, _) = survey_surviving_data(&state, &restore, &BTreeSet::new(), timeout / 4).await;
         let restore = RestoreRegion { past: merge_past(restore.past, discovered), ..restore };
         tracing::warn!(%restore, "restoring a region at an operator's request");
         self.enable_membership_changes(timeout / 4).await?;
         let changed = self.change_catalog(catalog::Change::RestoreRegion(restore), timeout / 4).await;
-        // An earlier call may have succeeded although its response was lost.
+        // Ignore an error if the region is already restored, because an earlier call may have succeeded and lost its
+        // response.
         let state = self.catalog().state();
         let is_next =
             state.region(region_id).is_some_and(|row| row.incarnation.0.checked_sub(1) == Some(incarnation));
@@ -273,7 +274,7 @@ impl Admin {
         })
     }
 
-    /// Raises an older cluster's feature level to the one that allows nodes to come and go.
+    /// Raises the cluster's feature level, if necessary, until nodes can be added and removed.
     async fn enable_membership_changes(&self, timeout: Duration) -> Result<(), ApiError> {
         while !self.catalog().state().has_level(FeatureLevel::NodeChanges) {
             let next = self.catalog().state().feature_level() + 1;
@@ -294,7 +295,7 @@ impl Admin {
             .map(drop)
     }
 
-    /// Waits until a node is a member of neither Raft group. Only then is it safe to stop.
+    /// Waits until `node` has left both the catalog and placement Raft groups, after which it is safe to stop.
     async fn wait_left_raft_groups(&self, node: NodeId) -> Result<(), ApiError> {
         let deadline = Instant::now() + LEAVE_TIMEOUT;
         let (mut catalog, mut placement) = (self.catalog().watch_applied(), self.region().changed());

@@ -11,8 +11,8 @@ use meridian_wire::{ApiError, Reason, v1};
 use crate::admin::Admin;
 
 impl Admin {
-    /// Lists the region's shards with the progress of this node's replicas. `include_unplaced` adds the shards on its
-    /// disk that placement does not assign to it.
+    /// Lists the region's shards with the progress of this node's replicas. `include_unplaced` adds shards that are on
+    /// this node's disk but not assigned to it.
     pub(crate) fn shards(&self, include_unplaced: bool) -> v1::ListShardsResponse {
         let local: BTreeMap<ShardId, ShardHandle> =
             self.host().all().into_iter().map(|shard| (shard.id, shard)).collect();
@@ -38,7 +38,7 @@ impl Admin {
         v1::ListShardsResponse { node: self_id.0, region: self.local_node().region.to_string(), shards }
     }
 
-    /// Moves a replica.
+    /// Proposes moving a shard's replica from one node to another.
     pub(crate) async fn move_replica(
         &self,
         request: &v1::MoveShardRequest,
@@ -53,7 +53,7 @@ impl Admin {
         Ok(v1::MoveShardResponse {})
     }
 
-    /// Sets the number of replicas.
+    /// Sets the number of replicas per shard in this region.
     pub(crate) async fn set_replication(
         &self,
         request: &v1::SetReplicationRequest,
@@ -88,7 +88,7 @@ impl Admin {
 fn shard_to_wire(shard: ShardId, row: &ShardRow, self_id: NodeId, local: Option<&Progress>) -> v1::Shard {
     use v1::shard::Role;
     let placed = row.leader().map(|elected| (elected.node, elected.epoch));
-    // This node's replica may know a newer or an older leader than its view of placement does.
+    // The local replica and the placement state can each be out of date, so use the leader with the highest epoch.
     let local_leader = local.and_then(|p| p.leader_epoch.map(|epoch| (self_id, epoch)).or(p.following));
     let leader = placed.into_iter().chain(local_leader).max_by_key(|(_, epoch)| *epoch);
     let leader = leader.filter(|(_, epoch)| *epoch >= row.latest_epoch);

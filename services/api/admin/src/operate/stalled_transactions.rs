@@ -29,10 +29,11 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const REPORT_LIMIT: usize = 1000;
 /// Maximum changes in one placement command.
 const CHANGES_PER_COMMAND: usize = 500;
-/// How long a skipped transaction that was committed counts in the metric, in milliseconds.
+/// How long, in milliseconds, a transaction that was skipped but later committed is counted in
+/// `skipped_committed_transactions`.
 const ALERT_DURATION_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// The end offset and open transactions of each lane whose readers are blocked.
+/// Lanes whose readers are blocked by open transactions, each with its end offset and those transactions.
 type BlockedLanes = BTreeMap<Lane, (Offset, Vec<OpenTransaction>)>;
 
 impl Admin {
@@ -135,7 +136,7 @@ impl Admin {
         }
     }
 
-    /// Records the outcomes of skipped transactions whose markers have arrived.
+    /// Records the outcome of each skipped transaction whose commit or abort marker has since arrived.
     async fn review_skips(&self, skips: Vec<Skip>) -> Result<(), ApiError> {
         if skips.is_empty() {
             return Ok(());
@@ -149,7 +150,8 @@ impl Admin {
                     changes.push(ChangeMembers::RemoveSkip(skip));
                     continue;
                 }
-                // The index treats a batch without a row as committed, even if it is not applied yet or was dropped.
+                // Wait until the skipped range is applied locally, because the index reports any batch that it has no
+                // row for as committed.
                 if reader.lane(lane)?.is_none_or(|state| state.end < next) {
                     continue;
                 }
@@ -194,7 +196,7 @@ impl Admin {
         let placement = self.region().placement();
         transactions.retain(|transaction| {
             let Some(Ok(lane)) = transaction.lane.as_ref().map(Lane::try_from) else { return false };
-            // A report is up to a second old, and may not show the last skip yet.
+            // Also check placement, because a node's report can be a second old and miss the latest skip.
             let is_stalled =
                 transaction.state() == State::Stalled && placement.skipped_before(lane).0 < transaction.next;
             is_stalled
@@ -243,8 +245,8 @@ impl Admin {
         Ok(())
     }
 
-    /// Checks that every node of this region supports skipping, and returns the status of the reachable ones. A node's
-    /// own status takes precedence, because the catalog cannot record an upgrade without a majority.
+    /// Checks that every node of this region supports skipping transactions, and returns the reachable nodes' status
+    /// reports. A node's own report overrides the catalog, which cannot record an upgrade without a majority.
     async fn check_skips_supported(&self) -> Result<Vec<v1::NodeWord>, ApiError> {
         let (mut nodes, region) = (self.node_rows(), self.local_node().region.to_string());
         nodes.retain(|node| node.region == region);

@@ -26,13 +26,13 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
 const END_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often this region is checked for stray events.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a node waits after learning of a deletion before it reports. By then the deleting node has recorded the
-/// confirmations, and in-flight publishes are stored.
+/// How long a node waits after learning of a deletion before it checks for stray events, so that the deleting node has
+/// recorded the confirmations and in-flight publishes are stored.
 const REPORT_DELAY: Duration = Duration::from_secs(10);
 const MAX_LANES_PER_COMMAND: usize = 2000;
 const MAX_PAGE_SIZE: u32 = 100;
 
-/// Stray events `[first, next)` of a lane.
+/// The offsets `[start_offset, end_offset)` of events that a lane accepted after its stream was deleted.
 struct StrayRange {
     lane: Lane,
     first: Offset,
@@ -89,8 +89,8 @@ impl Admin {
                 ends.lanes().filter(|(lane, _)| regions.contains(&lane.origin.region)).collect();
             let confirmed =
                 deletion.pending_nodes.keys().copied().filter(|node| !unconfirmed.contains(node)).collect();
-            // Record the nodes last, so that no lane is taken for stray events merely because its end offset is not
-            // recorded yet.
+            // Record the confirming nodes after the end offsets, so that no events count as stray (accepted after the
+            // deletion) only because their lane's end is missing.
             let parts = lanes
                 .chunks(MAX_LANES_PER_COMMAND)
                 .map(|lanes| (Vec::new(), Some(build_cursor(stream, lanes))));
@@ -118,7 +118,7 @@ impl Admin {
         Ok(())
     }
 
-    /// The stray events that this region holds.
+    /// Returns the ranges of events in this region that were accepted after `deletion`.
     async fn stray_ranges(
         &self,
         deletion: &Deletion,
@@ -161,7 +161,7 @@ impl Admin {
         let (mut page, mut budget) = (v1::ListDeletionsResponse::default(), PageBudget::new(size));
         let mut last = after;
         for deletion in rows {
-            // A full page needs no lookup.
+            // Skip the lookup of stray events if the page is already full.
             let row = if budget.is_full() {
                 None
             } else {
@@ -211,7 +211,8 @@ impl Admin {
         Ok(v1::SettleDeletionResponse {})
     }
 
-    /// Periodically counts this region's stray events and settles each deletion that has none left. Never returns.
+    /// Periodically counts the events that this region accepted for deleted streams, and settles each deletion that has
+    /// none left. Never returns.
     pub async fn watch_deletions(self) {
         let mut first_seen: BTreeMap<StreamId, Instant> = BTreeMap::new();
         loop {
@@ -252,7 +253,7 @@ impl Admin {
         }
     }
 
-    /// The nodes that this one reports for: itself, and removed nodes of its region.
+    /// Returns the nodes for which this node confirms `deletion`: itself and the removed nodes of its region.
     fn represented_nodes(&self, state: &Catalog, deletion: &Deletion) -> Vec<NodeId> {
         let (local_node, home) = (self.local_node().node, self.host().local_origin().region);
         let unconfirmed = deletion.pending_nodes.iter();

@@ -40,7 +40,8 @@ impl RetentionUsage {
 
     /// Estimates the time until `disk` is full. Returns `None` if it does not fill or retention drops events first.
     fn ms_until_full(&self, disk: &NodeUsage) -> Option<u64> {
-        // A disk in steady state is not filling now, but it will once retention is extended.
+        // Also use the stream's growth rate, because a disk with constant usage starts to fill once retention is
+        // extended.
         let full_in_ms =
             [disk.full_in_ms, self.ms_to_grow_by(disk.disk_free_bytes)].into_iter().flatten().min()?;
         let by_age = self.max_age_ms.map(|limit| limit.saturating_sub(self.age_ms));
@@ -102,7 +103,7 @@ mod tests {
         assert_eq!(days(usage_with_limits(Some(31), None), &steady), Some(20));
         assert_eq!(days(usage_with_limits(None, None), &steady), Some(20), "for ever");
         assert_eq!(days(usage_with_limits(None, None), &disk(1_000, None)), None, "in years");
-        // Other streams grow, too.
+        // This disk fills sooner, because other streams grow too.
         let filling = disk(20, Some(5));
         assert_eq!(days(usage_with_limits(Some(31), None), &filling), Some(5));
         assert_eq!(days(usage_with_limits(Some(12), None), &filling), None, "something goes before");

@@ -78,7 +78,8 @@ impl Admin {
                 let retention_cutoff = self.reads().retained_since(stream).unwrap_or_default();
                 for gap in gaps {
                     let Gap { lane, first, next, .. } = gap;
-                    // The start of the gap may have expired in the other region too.
+                    // Do not require the other region to have the start of the gap if retention may have dropped it
+                    // there too.
                     let is_expiring = gap.cause != GapCause::NeverReceived && gap.oldest() < retention_cutoff;
                     let start = if is_expiring { next } else { first };
                     let has_all = |range: &&RemoteRange| range.start <= start && range.end >= next;

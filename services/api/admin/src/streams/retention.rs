@@ -51,7 +51,7 @@ impl BatchPosition {
 struct TimeSearch {
     /// Offsets below this were received before the target time.
     low: Offset,
-    /// Offsets from this one on were received at or after the target time.
+    /// Events at or above this offset were received at or after the target time.
     high: Offset,
 }
 
@@ -104,7 +104,7 @@ impl Admin {
         Ok(search.low)
     }
 
-    /// Returns the lane's start offset once all whole batches below `before` are dropped.
+    /// Returns the lane's start offset once all whole batches below `drop_before` are dropped.
     async fn start_after_drop(&self, extent: Extent, before: Offset) -> Result<Offset, ApiError> {
         if before <= extent.start || before >= extent.end {
             return Ok(before.clamp(extent.start, extent.end));
@@ -128,7 +128,7 @@ impl Admin {
         while let Some(lanes) = chunks.next() {
             let mut part = Cursor::start(row.id);
             lanes.iter().for_each(|(lane, next)| part.set(lane.origin, lane.partition, *next));
-            // A node that has applied the last part has applied all.
+            // Wait for other nodes only on the last chunk, because they apply the chunks in order.
             if chunks.peek().is_some() {
                 self.gateway().propose_change(Change::TrimStream(part)).await?;
             } else {
@@ -173,7 +173,7 @@ impl Admin {
         let (ms, bytes) =
             (policy.max_age.and_then(|age| u64::try_from(age.as_millis()).ok()), policy.max_bytes);
         let mut bounds = RetentionBounds::new(ms, bytes, policy.trimmed, now);
-        // An explicit trim does not wait for other regions to mirror the events.
+        // Only retention limits wait for other regions to mirror events. An explicit trim does not.
         let is_held = self.host().reader().holds().max_bytes() > 0
             && matches!(request.what_if, None | Some(WhatIf::Settings(_)));
         let mut limits = Some((ms, bytes));
@@ -282,8 +282,8 @@ impl Admin {
         Ok(LaneRetention { extent, oldest: first.map(|first| first.received_at), new_start, newest_dropped })
     }
 
-    /// For each locally written shard that is about to drop events, returns the regions that have not mirrored all of
-    /// it and the time of the first event each one lacks.
+    /// For each locally written shard that is about to drop events, returns the regions that still lag behind, each
+    /// with the time of its oldest missing event.
     async fn lagging_regions(
         &self,
         retained: &[LaneRetention],

@@ -75,8 +75,8 @@ fn validate(
     Ok(settings.try_into()?)
 }
 
-/// Writes the input-only fields to their labels. Responses omit these fields, so a client that reads the settings, edits a label and writes
-/// them back never overrides its edit.
+/// Copies `max_message_bytes` and `cleanup_policy` into their labels. Responses omit both fields, so that a client's
+/// edit of the labels is not overridden when it writes the settings back.
 fn store_as_labels(settings: &mut v1::StreamSettings) -> Result<(), ApiError> {
     if let Some(bytes) = settings.max_message_bytes {
         MaxMessageBytes(bytes).set(&mut settings.labels);

@@ -78,7 +78,7 @@ impl StreamApi {
         let (principal, row) = self.0.gateway().stream(request.stream.as_ref()).await?;
         let mut requested = request.settings;
         if let Some(requested) = requested.as_mut().filter(|_| !request.has_region_retention) {
-            // An older client does not know this field and did not mean to clear it.
+            // Preserve `region_retention`, because an older client omits it without meaning to clear it.
             requested.region_retention = v1::StreamSettings::from(&row.settings).region_retention;
         }
         if let Some(requested) = requested.as_mut().filter(|_| !request.has_min_regions) {
@@ -153,7 +153,7 @@ impl StreamApi {
     }
 }
 
-/// Returns whether `name` contains `part`, ignoring case. Names are ASCII.
+/// Returns whether `name` contains `substring`, ignoring ASCII case.
 fn contains_ignore_case(name: &str, part: &str) -> bool {
     let is_match = |window: &[u8]| window.eq_ignore_ascii_case(part.as_bytes());
     part.is_empty() || name.as_bytes().windows(part.len()).any(is_match)
@@ -253,7 +253,7 @@ mod tests {
         v1::Stream { name: Some(name), settings: Some(settings), ..v1::Stream::default() }
     }
 
-    /// Pages through `all` and returns the number of streams on each page.
+    /// Pages through `all_streams` and returns the number of streams on each page.
     fn page_sizes(all: &[v1::Stream], size: usize) -> Vec<usize> {
         let (mut pages, mut token) = (Vec::new(), String::new());
         loop {

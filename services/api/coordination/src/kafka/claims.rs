@@ -9,10 +9,12 @@ use std::sync::Arc;
 
 use meridian_types::StreamId;
 
-/// Something that a member has in common with the rest of its group.
+/// A principal, stream or protocol type. Clients with the same group ID form one group only if shared claims connect
+/// them.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Claim {
-    /// The authenticated principal. Empty without authentication, where an id is always one group.
+    /// The authenticated principal. Empty without authentication, so that all clients with the same group ID form one
+    /// group.
     Principal(String),
     /// A stream that the member subscribes to and may consume.
     Stream(StreamId),

@@ -276,7 +276,8 @@ impl<W> ClassicGroup<W> {
             return Err(ResponseError::IllegalGeneration);
         }
         if matches!(phase, Phase::Syncing { .. }) {
-            // The member may be about to lose its partitions.
+            // Reject commits until the new assignment is known, because the member may be about to lose its
+            // partitions.
             return Err(ResponseError::RebalanceInProgress);
         }
         member.last_seen = now;
@@ -298,7 +299,6 @@ impl<W> ClassicGroup<W> {
         self.members.is_empty() && self.pending.is_empty()
     }
 
-    /// All members, by their ids.
     pub fn members(&self) -> &BTreeMap<Arc<str>, Member<W>> {
         &self.members
     }
@@ -451,8 +451,8 @@ impl<W> ClassicGroup<W> {
             if can_skip_assignment {
                 joined.skip_assignment = self.leader == id;
             } else {
-                // Do not tell this client that it leads: it would compute a new assignment that no other member would
-                // receive.
+                // This client cannot skip the assignment, so do not tell it that it is the leader. It would compute an
+                // assignment that no other member receives.
                 (joined.leader, joined.members) = (leader, Vec::new());
             }
             return self.responses.push((waiter, GroupResponse::JoinResult(joined)));
@@ -580,7 +580,7 @@ impl<W> ClassicGroup<W> {
         if !self.members.is_empty() && (now < not_before || !all_joined && !is_late) {
             return;
         }
-        // Static members that did not rejoin keep their place until their sessions expire.
+        // Drop members that did not rejoin, except static members, which remain until their sessions expire.
         self.members.retain(|_, member| member.join_waiter.is_some() || member.instance.is_some());
         if self.members.is_empty() {
             (self.phase, self.leader, self.protocol) = (Phase::Empty, Arc::default(), Arc::default());

@@ -130,7 +130,7 @@ fn stable_group_survives_failover_until_a_session_expires() {
     let mut rig = Fixture::stable(&["a", "b"]);
     rig.now += SESSION_TIMEOUT * 2;
     rig.fail_over();
-    // Longer than the rebalance timeout.
+    // Send heartbeats for longer than the rebalance timeout, to show that the restored group does not rebalance.
     for _ in 0..6 {
         rig.advance(SESSION_TIMEOUT / 2);
         assert_eq!(

@@ -37,7 +37,7 @@ const MAX_EPOCH: i32 = 0xff_ffff;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PatternMatch {
     pub pattern: Arc<str>,
-    /// The catalog revision at which `names` was looked up.
+    /// The catalog revision at which `topic_names` was looked up.
     pub revision: u64,
     pub topic_names: Arc<[Arc<str>]>,
 }
@@ -93,7 +93,7 @@ pub struct Member {
     pub topic_names: Vec<Arc<str>>,
     pub pattern_match: Option<PatternMatch>,
     pub epoch: i32,
-    /// Target assignment.
+    /// The partitions that the member should own once the rebalance completes.
     pub target: BTreeSet<TopicPartition>,
     /// Assigned partitions, each with the epoch in which it was assigned.
     assigned: BTreeMap<TopicPartition, i32>,
@@ -107,7 +107,7 @@ pub struct Member {
     assignor: Option<Assignor>,
     rebalance_timeout: Duration,
     last_heartbeat: Instant,
-    /// Still accepted, because the member may have missed the last response.
+    /// The member's epoch before its last change. Still accepted, because the member may have missed the last response.
     previous_epoch: i32,
 }
 
@@ -121,8 +121,8 @@ impl Member {
         self.revoking.is_empty() && self.assigned.len() == self.target.len()
     }
 
-    /// Whether the member has reported its current assignment. A response can be lost, and the epoch does not change
-    /// with every assignment.
+    /// Whether the member has reported owning exactly its assigned partitions. Its epoch does not show this, because an
+    /// assignment can change within an epoch.
     fn has_acknowledged(&self) -> bool {
         self.reported.iter().eq(self.assigned.keys())
     }
@@ -374,7 +374,8 @@ impl ConsumerGroup {
             return Ok(());
         }
         let member = self.members.get_mut(id).ok_or(ResponseError::UnknownMemberId)?;
-        // The commit may have been in flight while the member's epoch changed.
+        // Accept an older epoch for partitions that the member still owns, because the commit may have been in flight
+        // when the epoch changed.
         let still_owns = |partition| epoch < member.epoch && member.has_owned_since(partition, epoch);
         if epoch != member.epoch && !partitions.iter().all(still_owns) {
             return Err(ResponseError::StaleMemberEpoch);
@@ -501,7 +502,8 @@ impl ConsumerGroup {
     fn check_heartbeat(&self, heartbeat: &Heartbeat) -> Result<(), ResponseError> {
         self.check_instance(&heartbeat.member, heartbeat.instance.as_ref())?;
         let member = self.members.get(&heartbeat.member).ok_or(ResponseError::UnknownMemberId)?;
-        // The last response may have been lost.
+        // Accept the previous epoch if the member owns only assigned partitions, because it may have missed the last
+        // response.
         let owned = |owned: &BTreeSet<TopicPartition>| {
             owned.iter().all(|partition| member.assigned.contains_key(partition))
         };
@@ -552,7 +554,7 @@ impl ConsumerGroup {
         };
         if !member.revoking.is_empty() && owned.is_some_and(has_released) {
             member.revoking.clear();
-            // The released partitions go to other members now, so commits with the old epoch must be rejected.
+            // Advance the member's epoch, so that its late commits for the released partitions are rejected.
             (member.epoch, member.revoking_since) = (next_epoch(old_epoch), None);
         }
         let target = &member.target;

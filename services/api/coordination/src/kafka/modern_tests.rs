@@ -114,7 +114,7 @@ fn failover_at_any_step_changes_no_response() {
         partition_numbers(&send(heartbeat("b", 2, ONE_TOPIC)).unwrap().assignment).is_empty(),
         "a has not released any yet"
     );
-    // The second time, the member has missed the response.
+    // Send the heartbeat twice, as if the member had missed the first response.
     for _ in 0..2 {
         assert_eq!(send(Heartbeat { owned: kept.clone(), ..heartbeat("a", 1, ONE_TOPIC) }).unwrap().epoch, 2);
     }
@@ -241,7 +241,7 @@ fn static_member_keeps_assignment_across_restart() {
 struct Client {
     id: Arc<str>,
     epoch: i32,
-    /// Partitions that the client is consuming. May lag behind `assigned`.
+    /// Partitions that the client is consuming. May lag behind `assigned_partitions`.
     owned: BTreeSet<TopicPartition>,
     assigned: BTreeSet<TopicPartition>,
     /// Set if the last response was lost, so the next heartbeat must carry all fields.
@@ -249,7 +249,8 @@ struct Client {
     ownership_changed: bool,
     /// Assigned partitions that the client reported as not owned, in heartbeats whose responses were lost.
     disclaimed: BTreeSet<TopicPartition>,
-    /// Partitions acquired after they were disclaimed. Another member may own them too, until a response confirms them.
+    /// Partitions that the client acquired after reporting them as not owned. Another member may own them too, until a
+    /// response confirms them.
     acquired_late: BTreeSet<TopicPartition>,
 }
 

@@ -14,12 +14,13 @@ const KIND: u8 = 6;
 /// Maximum size of a row, which must fit into one frame and one message between nodes.
 pub const MAX_ROW_BYTES: usize = 3 << 20;
 
-/// The row's key. No other key has it as a prefix.
+/// Returns the key of a Kafka group's membership row. No other row key has it as a prefix.
 pub fn key(tenant: TenantId, group: &str) -> Vec<u8> {
     [&[KIND][..], &tenant.0.to_be_bytes(), group.as_bytes(), &[0]].concat()
 }
 
-/// Adds the version to the groups of one ID. `None` if they exceed [`MAX_ROW_BYTES`].
+/// Builds the stored membership of one Kafka group ID, versioned by a hash of its content. Returns `None` if it exceeds
+/// [`MAX_ROW_BYTES`].
 pub fn versioned(groups: Vec<v1::StoredKafkaGroup>) -> Option<v1::StoredKafkaMembership> {
     let mut membership = v1::StoredKafkaMembership { version: 0, groups };
     if membership.encoded_len() > MAX_ROW_BYTES {
@@ -38,8 +39,8 @@ pub fn read(row: Option<&StateRow>) -> v1::StoredKafkaMembership {
     row.and_then(|row| v1::StoredKafkaMembership::decode(&row.value[..]).ok()).unwrap_or_default()
 }
 
-/// The row that replaces version `current`, or `None` if the writer expected another version. Repeating a write succeeds. A membership
-/// without groups encodes to an empty value, which deletes the row.
+/// Returns the row to write, or `None` if `current_version` is not the expected one. Repeating a write succeeds. A
+/// membership without groups encodes to an empty value, which deletes the row.
 pub fn replace(
     key: Vec<u8>,
     current: u64,

@@ -10,16 +10,16 @@ use meridian_types::{Hlc, Offset};
 
 use crate::group::Now;
 
-/// Events that arrive within the delay divided by this number share one span. That is the precision when clocks are
-/// wrong.
+/// Arrival times are grouped into spans of the delivery delay divided by this number, which bounds the error when
+/// clocks are wrong.
 const SPANS_PER_DELAY: u32 = 25;
 /// Upper bound on the number of spans per lane.
 const MAX_SPANS: usize = 32;
 /// Estimated memory of one lane's spans.
 pub const MAX_SPANS_BYTES: usize = MAX_SPANS * size_of::<ArrivalSpan>();
 
-/// The events from the end of the previous span up to `end`, exclusive. Their delays started between `first` and
-/// `last`.
+/// The events from the end of the previous span up to `end_offset`, exclusive. Their delivery delays started between
+/// `earliest_arrival` and `latest_arrival`.
 #[derive(Clone, Copy, Debug)]
 struct ArrivalSpan {
     end: Offset,
@@ -40,7 +40,7 @@ impl ArrivalTimes {
             if end <= last_span.end {
                 return;
             }
-            // Events are stored in offset order, even if the clocks disagree.
+            // A later offset never starts its delay earlier, even if the clocks disagree.
             since = since.max(last_span.last);
             if since <= last_span.first + delay / SPANS_PER_DELAY {
                 (last_span.end, last_span.last) = (end, since);

@@ -19,7 +19,8 @@ impl Queue {
                 failed_job(*position).filter(|failed_job| failed_job.lease_id == *lease_id)
             };
             if batch.letters.iter().any(|entry| letter(entry).is_some()) {
-                // If some letters are settled, the whole batch was published, and resending it only confirms that.
+                // Use placeholders for jobs that are already settled. Their batch was published, so resending it only
+                // confirms that.
                 let settled =
                     |position, lease_id| FailedJob { position, lease_id, tries: 0, reason: String::new() };
                 let batch_jobs = batch

@@ -14,7 +14,7 @@ const MAX_STREAMS: usize = 64;
 /// Number of redrive calls whose results are remembered.
 const MAX_CALLS: usize = 16;
 
-/// Number of resets that are remembered per dead-letter stream.
+/// Maximum number of queue resets that are remembered per dead-letter stream.
 const MAX_REPLAYS: usize = 8;
 
 /// Prefix of the headers that are added to a dead letter.
@@ -87,7 +87,7 @@ impl DeadLetterStream {
         }
     }
 
-    /// Records that the queue is reset from `reached` to `start`.
+    /// Records that the queue is reset from `previous_cursor` to `start`.
     pub fn record_reset(&mut self, reached: &Cursor, start: &Cursor) {
         self.replays.retain(|replay| !self.redrive_cursor.has_reached(&replay.letters_end));
         if let Some(last) = self.replays.last_mut() {
@@ -123,7 +123,7 @@ impl DeadLetterStream {
             end.0.saturating_sub(from(&self.redrive_cursor).max(from(&self.retained_from)).0)
         };
         let mut retained = self.end.lanes().map(retained).peekable();
-        // Rows in the older format have no end position.
+        // Fall back to `count` for rows in the older format, which have no end position.
         if retained.peek().is_none() { self.count } else { self.count.min(retained.sum()) }
     }
 }
@@ -149,7 +149,7 @@ pub struct RedriveCall {
 /// A queue's dead-letter state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DeadLetters {
-    /// Records by dead-letter stream. There may be several if the setting has changed.
+    /// The record of each dead-letter stream. There are several if the queue's dead-letter stream was changed.
     pub streams: BTreeMap<StreamId, DeadLetterStream>,
     /// The last batch prepared for publishing.
     pub batch: Option<DeadLetterBatch>,
@@ -160,7 +160,8 @@ pub struct DeadLetters {
 }
 
 impl DeadLetters {
-    /// Returns or creates a stream's record. At `MAX_STREAMS`, evicts a record without dead letters, or else the first.
+    /// Returns or creates a dead-letter stream's record. At `MAX_DEAD_LETTER_STREAMS`, first evicts a record without
+    /// dead letters, or else the one with the lowest stream id.
     pub fn stream_mut(&mut self, stream: StreamId) -> &mut DeadLetterStream {
         if self.streams.len() >= MAX_STREAMS && !self.streams.contains_key(&stream) {
             let empty = self.streams.iter().find(|(_, record)| record.count == 0).map(|(stream, _)| *stream);
@@ -171,7 +172,7 @@ impl DeadLetters {
         self.streams.entry(stream).or_insert_with(|| DeadLetterStream::new(stream))
     }
 
-    /// Returns the call with this id, and creates it if it is unknown.
+    /// Returns the redrive call with this id, creating it if necessary.
     pub fn call_mut(&mut self, id: &Bytes) -> &mut RedriveCall {
         let index = self.calls.iter().position(|call| call.id == *id).unwrap_or_else(|| {
             if self.calls.len() >= MAX_CALLS {
@@ -205,7 +206,7 @@ pub fn to_dead_letter(event: Event, failed_job: &FailedJob, stream: &str, group:
         (TRIES_HEADER, failed_job.tries.to_string()),
         (REASON_HEADER, failed_job.reason.clone()),
     ];
-    // The event may already be a dead letter of another queue.
+    // Drop any existing dead-letter headers, because the event may already be a dead letter of another queue.
     let original_headers = event.headers.into_iter().filter(|header| !is_dead_letter_header(&header.key));
     let added_headers =
         added_headers.into_iter().map(|(key, value)| Header { key: key.into(), value: Some(value.into()) });

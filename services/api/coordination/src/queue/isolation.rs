@@ -10,9 +10,10 @@ use super::jobs::{EventPosition, Job, JobState};
 use super::{LeaseRequest, LeasedEvent, Queue};
 use crate::group::Now;
 
-/// A single expiry does not make a suspect: most are restarts, and isolation costs throughput.
+/// Tries after which a job with an expired lease is suspected of crashing its worker. More than one, because most
+/// expiries are restarts and isolation costs throughput.
 const SUSPECT_AFTER_TRIES: u32 = 2;
-/// Another worker is drained if the chosen one has not polled for this long.
+/// If the worker chosen to run a suspect job has not polled for this long, another worker is chosen.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Queue {
@@ -21,7 +22,8 @@ impl Queue {
         matches!(job.state, JobState::Expired { .. }) && u32::from(job.tries) >= tries
     }
 
-    /// Whether isolation may withhold jobs from some workers that others would get.
+    /// Whether any job suspected of crashing workers is waiting or running. If so, some workers may be denied jobs that
+    /// others would get.
     pub fn is_isolating(&self) -> bool {
         !self.suspects.is_empty() || !self.isolated.is_empty()
     }
@@ -45,7 +47,8 @@ impl Queue {
             return Some(vec![leased]);
         }
         self.enqueue(position);
-        // Under load no worker is ever idle, so one of them gets no new jobs until it is.
+        // A suspect job needs an idle worker. Under load none is idle, so withhold new jobs from one worker until it
+        // is.
         let is_another_draining = self.draining.as_ref().is_some_and(|(worker, polled_at)| {
             *worker != request.worker && now.instant < *polled_at + DRAIN_TIMEOUT
         });

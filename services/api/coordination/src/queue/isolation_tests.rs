@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Runs workers of concurrency 10 that crash on the jobs in `poison`. Returns the offsets of the dead jobs.
+/// Runs workers of concurrency 10 that crash on the jobs in `poison_offsets`. Returns the offsets of the dead jobs.
 fn dead_after_crashes(max_tries: u32, poison: &[u64]) -> Vec<u64> {
     let (mut queue, start) = (queue(false), Instant::now());
     queue.set_settings(Settings { max_tries, ..settings(false) });

@@ -13,14 +13,14 @@ use meridian_types::{Lane, Offset};
 use super::clock::{Clock, Tick};
 use super::string_pool::{StringId, StringPool};
 
-/// Pages are small because each is written whole and replicated to all regions.
+/// Jobs per page (one log row). Small, because a page is written whole and replicated to all regions.
 const JOBS_PER_PAGE: usize = 16;
-/// A page's number has two bytes in the key of its row.
+/// Maximum number of job pages, because a page number takes two bytes in its row's key.
 const MAX_PAGES: usize = 1 << 16;
 /// Maximum number of jobs in one queue.
 pub const MAX_JOBS: usize = MAX_PAGES * JOBS_PER_PAGE;
 
-/// Memory of a page.
+/// Estimated memory used by one page of jobs.
 const PAGE_BYTES: usize = JOBS_PER_PAGE * SLOT_BYTES + 32;
 const SLOT_BYTES: usize = 64;
 /// Memory that a job uses outside its page: in the index, and in the timers or the retry list.
@@ -155,7 +155,7 @@ pub struct JobTable {
     len: usize,
     /// Pages that have been used and have a free slot.
     open_pages: BTreeSet<u16>,
-    /// This page and all later ones have never been used.
+    /// The lowest page number from which no page has ever been used.
     first_unused_page: u32,
     /// Pages that must be written to the log.
     dirty_pages: BTreeSet<u16>,
@@ -346,7 +346,7 @@ impl JobTable {
         slots.filter_map(move |slot| self.entry(*slot)).map(|entry| (entry.position, entry.job))
     }
 
-    /// Iterates over a lane's jobs with offsets in `first..next`.
+    /// Iterates over a lane's jobs with offsets in `start_offset..end_offset`.
     pub fn range(&self, lane: Lane, first: Offset, next: Offset) -> impl Iterator<Item = (Offset, Job)> {
         let slots =
             self.slots.get(&lane).into_iter().flat_map(move |slots| slots.range(first..next.max(first)));

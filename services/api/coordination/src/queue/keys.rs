@@ -5,7 +5,7 @@ use std::collections::{HashMap, VecDeque};
 
 use super::jobs::{EventPosition, KeyHash};
 
-/// Estimated memory per key and, below, per blocked event. Hash tables and queues are half full at worst.
+/// Estimated memory per event key, assuming the worst case of a half-full hash table.
 pub const KEY_BYTES: usize = 76;
 const BLOCKED_EVENT_BYTES: usize = 48;
 
@@ -14,7 +14,7 @@ const BLOCKED_EVENT_BYTES: usize = 48;
 pub struct KeyOrder {
     /// The event of each key that may be processed now.
     first: HashMap<KeyHash, EventPosition>,
-    /// The later events of each key. Keys without any have no entry.
+    /// For each key, the events that wait behind its active event. Keys without any have no entry.
     blocked: HashMap<KeyHash, VecDeque<EventPosition>>,
     /// Total number of events in `blocked`.
     blocked_count: usize,

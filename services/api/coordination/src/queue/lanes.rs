@@ -8,7 +8,7 @@ use meridian_types::{Lane, Offset, Origin};
 
 use super::jobs::EventPosition;
 
-/// A worker that is waiting for events polls at least once in this interval.
+/// Minimum length of a polling round. A worker that is waiting for events polls at least once per round.
 const ROUND_DURATION: Duration = Duration::from_secs(1);
 
 /// The lanes from which a worker leases events. An empty set matches all lanes.
@@ -30,7 +30,7 @@ impl LaneFilter {
 pub(super) struct ReadyList {
     /// Each lane's offsets with their tickets, which give the order of insertion. No list is empty.
     by_lane: BTreeMap<Lane, VecDeque<(u64, Offset)>>,
-    /// The ticket of each lane's first entry.
+    /// The lanes, keyed by the ticket (insertion number) of their oldest entry.
     heads: BTreeMap<u64, Lane>,
     last_ticket: u64,
 }
@@ -64,13 +64,13 @@ impl ReadyList {
     }
 }
 
-/// Tracks the lanes that workers have requested recently. Time is counted in rounds, which advance only on requests, so
-/// a worker that is busy for long and then requests its lanes in parts loses none of them.
+/// Tracks the lanes that workers have requested recently. Time is counted in polling rounds, which advance only on
+/// requests, so that lanes do not lapse while their worker is busy.
 #[derive(Debug, Default)]
 pub(super) struct LaneDemand {
     round_start: Option<Instant>,
     round: u64,
-    /// The last round in which a worker requested all lanes. The maps below hold that round per lane and per origin.
+    /// The last polling round in which a worker requested all lanes.
     all_lanes_round: u64,
     by_lane: BTreeMap<Lane, u64>,
     by_origin: BTreeMap<Origin, u64>,
@@ -96,7 +96,7 @@ impl LaneDemand {
         self.all_lanes_round.max(self.by_origin.get(&origin).copied().unwrap_or(0)) + 1 >= self.round
     }
 
-    /// Whether a worker has requested the lane in this round or the previous one.
+    /// Whether a worker has requested the lane in the current or the previous polling round.
     pub fn is_requested(&self, lane: Lane) -> bool {
         self.all_lanes_round.max(self.by_lane.get(&lane).copied().unwrap_or(0)) + 1 >= self.round
     }

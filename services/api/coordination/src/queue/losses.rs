@@ -2,7 +2,7 @@
 
 use meridian_wire::v1;
 
-/// The record is part of each row of settled events, so it must stay small.
+/// Maximum ranges of lost offsets per lane. Small, because every stored row of settled events repeats them.
 const MAX_RANGES: usize = 32;
 
 /// Status of an offset in the loss record.
@@ -13,7 +13,7 @@ pub enum Loss {
     Possible,
 }
 
-/// An exact count of lost offsets, and their ranges. Beyond [`MAX_RANGES`] the oldest ranges are merged.
+/// An exact count of lost offsets, and their ranges. Beyond [`MAX_LOSS_RANGES`] the oldest ranges are merged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Losses {
     count: u64,

@@ -40,7 +40,7 @@ impl Queue {
                 *self.pending_lanes.range::<(Hlc, Lane), _>((after, Bound::Unbounded)).next()?;
             if !stalled.contains(&lane.partition) && self.demand.is_origin_requested(lane.origin) {
                 if !self.buffered_lanes.contains(&lane) && !self.stalled_lanes.contains_key(&lane) {
-                    // The lane must be read first.
+                    // This lane may hold the earliest event, so wait until it has been read.
                     return None;
                 }
                 match if lanes.matches(lane) { self.admit(lane, now, next_at) } else { Admission::Stalled } {
@@ -54,8 +54,8 @@ impl Queue {
         }
     }
 
-    /// Frees buffer space for the lane that the merge waits for, and resumes that lane. Returns `None` if the merge
-    /// needs nothing from the reader.
+    /// Frees buffer space for the lane that may hold the earliest event, and resumes reading it. Returns `None` if the
+    /// time-ordered merge needs nothing from the reader.
     pub(super) fn balance_buffer(&mut self, now: Now) -> Option<ReadAction> {
         if !self.settings.ordered_by_key {
             return (!std::mem::take(&mut self.paused_lanes).is_empty()).then_some(ReadAction::Restart);

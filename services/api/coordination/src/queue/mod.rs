@@ -49,7 +49,7 @@ const READ_AHEAD_EVENTS: usize = 4096;
 const READ_AHEAD_BYTES: usize = 1 << 20;
 /// Maximum number of events that wait for an earlier event with the same key.
 const MAX_BLOCKED_EVENTS: usize = 65_536;
-/// Maximum size of the blocked events' content in memory. Content beyond this is read again.
+/// Maximum bytes of blocked events kept in memory. The rest are reread from the stream when unblocked.
 const MAX_BLOCKED_BYTES: usize = 4 << 20;
 /// Assumed size of an event whose content is not in memory.
 const ESTIMATED_EVENT_BYTES: usize = 16 * 1024;
@@ -59,13 +59,14 @@ const EVENT_OVERHEAD_BYTES: usize = 200;
 const LONG_DELAY_THRESHOLD: Duration = Duration::from_secs(5);
 /// An evicted lane is read again this long before its next event is due.
 const PREFETCH_LEAD_TIME: Duration = Duration::from_secs(2);
-/// Number of consecutive terms that the low bits of a lease id distinguish. Must be a power of two.
+/// Lease ids hold the queue's term (its ownership generation) modulo this number, so that consecutive terms never share
+/// an id. Must be a power of two.
 const LEASE_TERM_MODULUS: u64 = 16;
 /// Failure reasons are truncated to this length.
 const MAX_REASON_BYTES: usize = 500;
 /// Maximum number of leases and delays that one tick expires, so that a mass expiry does not starve other work.
 const MAX_EXPIRIES_PER_TICK: usize = 1000;
-/// Estimated memory per lane and, below, per blocked event.
+/// Estimated memory used by the state of one lane.
 const LANE_BYTES: usize = 500;
 const BLOCKED_ENTRY_BYTES: usize = 160;
 /// Memory of an entry of `Queue::redriven_from`.
@@ -152,7 +153,7 @@ pub enum ReadAction {
     Restart,
 }
 
-/// An event that was read, and waits for an earlier one of its key.
+/// An event that cannot be leased until an earlier event with the same key is settled.
 #[derive(Debug)]
 struct BlockedEvent {
     key: KeyHash,
@@ -182,11 +183,11 @@ struct LaneState {
     arrivals: ArrivalTimes,
     /// The lane is known to have events up to here.
     end: Offset,
-    /// No event from `next` on was stored before this time.
+    /// No event from `next_read_offset` on was stored before this time.
     unread_since: Hlc,
-    /// The lane's entry in `Queue::pending_lanes`.
+    /// The HLC under which the lane is listed in `Queue::pending_lanes`, if it is listed.
     pending_hlc: Option<Hlc>,
-    /// See [`Queue::set_retained`].
+    /// The first offset that this region still stores. See [`Queue::set_retained`].
     retained: Offset,
     untrimmed: Offset,
 }
@@ -208,7 +209,7 @@ struct BufferUsage {
 #[derive(Debug)]
 pub struct Queue {
     pub settings: Settings,
-    /// The term in the group's row. Rows of other terms are ignored.
+    /// The group's term (its ownership generation). Stored rows of other terms are ignored.
     pub term: u64,
     /// The start position of each lane.
     start: Cursor,
@@ -219,12 +220,13 @@ pub struct Queue {
     buffered_lanes: BTreeSet<Lane>,
     /// Round-robin position among the lanes.
     last_served_lane: Lane,
-    /// Lanes that are not read for now, to leave buffer space for others, with the time since which their next event
-    /// has waited.
+    /// Lanes whose reading is suspended to leave buffer space for other lanes, each with the time at which its next
+    /// event started waiting.
     stalled_lanes: BTreeMap<Lane, Instant>,
     /// Lanes with buffered or unread events, by the earliest time at which their next event can have been stored.
     pending_lanes: BTreeSet<(Hlc, Lane)>,
-    /// Lanes that are not read until the merge reaches them, and the size of their next batch.
+    /// Lanes that are not read until the time-ordered merge of all lanes reaches them, each with the size of its next
+    /// batch.
     paused_lanes: BTreeMap<Lane, usize>,
     /// Whether partitions were ever added, in which case any two lanes may share keys.
     has_added_partitions: bool,
@@ -238,18 +240,19 @@ pub struct Queue {
     blocked: BTreeMap<EventPosition, BlockedEvent>,
     blocked_bytes: usize,
     keys: KeyOrder,
-    /// Jobs that are leased before any untried event. Entries may be stale.
+    /// Jobs that are ready for another try, which are leased before any untried event. Entries may be stale.
     retries: ReadyList,
     /// Formerly blocked events, which are leased once the job table has capacity. Entries may be stale.
     unblocked: ReadyList,
-    /// Jobs that wait for a worker without other jobs.
+    /// Jobs suspected of crashing their worker. Each waits for a worker that has no other jobs.
     suspects: ReadyList,
-    /// Workers that run a suspect, and its lease.
+    /// Workers that are running a job suspected of crashing workers, each with that job's position and lease id.
     isolated: BTreeMap<Arc<str>, (EventPosition, u64)>,
-    /// The worker that gets no jobs until it is free for a suspect, and the time of its last poll.
+    /// The worker that gets no new jobs, so that it can run a suspected crashing job alone, and the time of its last
+    /// poll.
     draining: Option<(Arc<str>, Instant)>,
     dead_letters: DeadLetters,
-    /// The dead letter of each redriven job.
+    /// For each redriven job, the position of its copy in the dead-letter stream.
     redriven_from: BTreeMap<EventPosition, EventPosition>,
     last_lease_id: u64,
     /// Lanes with progress that is not yet in the log.
@@ -328,7 +331,7 @@ impl Queue {
             if offset < lane_state.next {
                 continue;
             }
-            // Transaction markers and aborted events take offsets too.
+            // Skip any offsets between events, which belong to transaction markers and aborted events.
             lane_state.progress.mark_skipped(lane_state.next, offset);
             (lane_state.next, lane_state.unread_since) = (offset.plus(1), hlc);
             let position = EventPosition { lane, offset };
@@ -431,7 +434,7 @@ impl Queue {
     pub fn read_cursor(&self) -> Cursor {
         let mut cursor = self.start.clone();
         for (lane, lane_state) in &self.lanes {
-            // Events read from a paused lane would be discarded.
+            // Start a paused lane at its end, because events read from it would be discarded.
             let next = if self.paused_lanes.contains_key(lane) { lane_state.end } else { lane_state.next };
             cursor.set(lane.origin, lane.partition, next);
         }
@@ -538,8 +541,8 @@ impl Queue {
         LeasedEvent { position, lease_id, tries: u32::from(tries.unwrap_or(1)), expires_at, content }
     }
 
-    /// Returns the next retry or unblocked event. A retry needs no free job slot, because a full queue would otherwise
-    /// deadlock.
+    /// Returns the next job to retry, or else the next unblocked event. Retries are returned even if the job table is
+    /// full, because the queue would otherwise deadlock.
     fn next_available(&mut self, lanes: &LaneFilter) -> Option<EventPosition> {
         while let Some(position) = self.retries.pop(lanes) {
             self.jobs.set_enqueued(&position, false);
@@ -702,7 +705,8 @@ impl Queue {
             if was_last != Some(true) {
                 self.enqueue(position);
             } else if was_shared && max_tries > 1 {
-                // Another job may have crashed the worker: the last try is repeated in isolation.
+                // Another job may have crashed the worker, so repeat this job's last try on a worker with no other
+                // jobs.
                 self.jobs.update(&position, |job, _| job.tries -= 1);
                 self.enqueue(position);
             } else {
@@ -732,7 +736,7 @@ impl Queue {
         self.release_key(job.key, position);
     }
 
-    /// Marks a job for dead-lettering and releases its key.
+    /// Marks a job for dead-lettering and unblocks the next event with the same key.
     fn mark_failed(&mut self, position: EventPosition) {
         let key = self.jobs.update(&position, |job, _| {
             job.state = JobState::Failed;
@@ -765,7 +769,7 @@ impl Queue {
         self.jobs.clear_enqueued();
         let is_ordered = self.settings.ordered_by_key;
         let mut available = Vec::new();
-        // Leased jobs are inserted first, so that they stay first for their key.
+        // Insert leased jobs first, so that each remains ahead of other events with the same key.
         for is_leased in [true, false] {
             for (position, job) in self.jobs.iter().filter(|(_, job)| job.state != JobState::Failed) {
                 if matches!(job.state, JobState::Leased { .. }) != is_leased {

@@ -1,7 +1,7 @@
 //! Tracks which events of a lane are settled: all below a floor, and individual ones above it.
 //!
-//! The log stores those above the floor as bitmaps of [`CHUNK_EVENTS`] events, in a ring of [`MAX_CHUNKS`] rows. This
-//! limits how far workers can get ahead of the lane's oldest unsettled event.
+//! The log stores those above the floor as bitmaps of [`EVENTS_PER_CHUNK`] events, in a ring of [`MAX_CHUNKS_PER_LANE`]
+//! rows. This limits how far workers can get ahead of the lane's oldest unsettled event.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,13 +9,13 @@ use meridian_types::Offset;
 
 use super::losses::{Loss, Losses};
 
-/// Number of events that one row covers.
+/// Number of events covered by one chunk: a bitmap of settled events, stored as one row.
 pub const CHUNK_EVENTS: u64 = 4096;
-/// Number of rows per lane.
+/// Number of bitmap rows per lane, which are reused as a ring.
 pub const MAX_CHUNKS: u64 = 256;
 const CHUNK_WORDS: usize = CHUNK_EVENTS as usize / 64;
 
-/// Estimated memory per chunk and, below, per gap, including their map entries.
+/// Estimated memory per bitmap chunk, including its map entry.
 const CHUNK_BYTES: usize = CHUNK_WORDS * 8 + 48;
 const GAP_BYTES: usize = 56;
 
@@ -36,10 +36,10 @@ pub struct LaneProgress {
     chunks: BTreeMap<u64, Bitmap>,
     /// Number of set bits in `chunks`.
     settled_count: u64,
-    /// Disjoint ranges above the floor, by first offset. They are not stored, because reading the lane again finds
-    /// them.
+    /// Disjoint ranges of skipped or lost offsets above the floor, keyed by first offset. Not stored, because rereading
+    /// the lane finds them again.
     skipped: BTreeMap<u64, SkippedRange>,
-    /// Number of lost offsets in `skipped`. They move to `losses` when the floor passes them.
+    /// Number of lost offsets in `skipped_ranges`. They move to `losses` when the floor passes them.
     pending_losses: u64,
     losses: Losses,
     /// Chunks that must be written to the log.
@@ -76,7 +76,7 @@ impl LaneProgress {
         self.floor
     }
 
-    /// Whether the offset is close enough to the floor to be settled out of order.
+    /// Whether the offset is close enough to the lane's oldest unsettled event to be settled out of order.
     pub fn is_in_window(&self, offset: Offset) -> bool {
         offset.0 / CHUNK_EVENTS < self.floor.0 / CHUNK_EVENTS + MAX_CHUNKS
     }
@@ -175,7 +175,7 @@ impl LaneProgress {
         pending.map(|_| Loss::Certain).or_else(|| self.losses.find(offset.0))
     }
 
-    /// The losses that are stored with the floor.
+    /// Returns the record of lost events that is written to the log. Excludes losses above the floor.
     pub fn losses(&self) -> &Losses {
         &self.losses
     }
@@ -249,7 +249,7 @@ fn count_ones(words: &[u64]) -> u64 {
     words.iter().map(|word| u64::from(word.count_ones())).sum()
 }
 
-/// Returns the index of the first zero bit at or after `from`, or [`CHUNK_EVENTS`] if there is none.
+/// Returns the index of the first zero bit at or after `from`, or [`EVENTS_PER_CHUNK`] if there is none.
 fn first_unset_bit(bits: &[u64; CHUNK_WORDS], from: usize) -> usize {
     let mut word = from / 64;
     let mut unset = !bits[word] & (u64::MAX << (from % 64));

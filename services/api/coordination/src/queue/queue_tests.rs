@@ -458,7 +458,7 @@ fn delay_is_unaffected_by_clock_skew() {
     );
     assert_eq!(until(&queue, 0, at(start, 5_000)), None);
     assert_eq!(positions(&lease_events(&mut queue, 9, at(start, 5_000))), [(0, 0)]);
-    // Now this node's clock jumps, too.
+    // Now the coordinator's own clock jumps ahead as well.
     let later = |millis| Now { time: Timestamp(9 * hour), ..at(start, millis) };
     assert_eq!(queue.lease_events(&lease_request("w", 9), later(5_999)).1, Some(at(start, 6_000).instant));
     assert_eq!(positions(&lease_events(&mut queue, 9, later(6_000))), [(0, 1)]);
@@ -484,7 +484,7 @@ fn rereading_event_does_not_restart_delay() {
 
 #[test]
 fn recreated_queue_rejects_old_leases() {
-    // The clock stands still, so only the term distinguishes the lease ids.
+    // The clock stands still, so only the queue's term (its ownership generation) distinguishes the lease ids.
     let now = at(Instant::now(), 0);
     let leased = |term| {
         let mut queue = Queue::new(settings(false), term, Cursor::start(STREAM));
@@ -712,7 +712,7 @@ impl Simulation {
                 self.active_leases
                     .insert(position, ActiveLease { lease_id, expires_at: self.time + millis(time) });
             }
-            // The lease lasts at least until its previous deadline.
+            // The extension was lost in a crash, so the lease keeps at least its previous deadline.
             Outcome::Extend(_) => {}
             Outcome::Done if is_persisted => {
                 self.confirmed_done.insert(position);

@@ -73,7 +73,8 @@ impl Queue {
         self.dead_letters.streams.get(&stream).cloned().unwrap_or_else(|| DeadLetterStream::new(stream))
     }
 
-    /// Corrects the count after a reset: `valid` of the dead letters counted in `snapshot` can still be redriven.
+    /// Corrects the dead-letter count after a reset: `valid_count` of the dead letters counted in `snapshot` can still
+    /// be redriven.
     pub fn recount_dead_letters(&mut self, snapshot: &DeadLetterStream, valid: u64) {
         let Some(record) = self.dead_letters.streams.get_mut(&snapshot.redrive_cursor.stream) else { return };
         if record.needs_recount && record.redrive_cursor == snapshot.redrive_cursor {
@@ -117,7 +118,8 @@ impl Queue {
         let (mut processed, mut step) = (0, RedriveStep::Continue);
         for (next, letter) in letters {
             if let Some(RedriveEntry { position, key, is_lost }) = letter {
-                // If the cursor moved past this dead letter now, it could never be redriven.
+                // Stop while the job is still marked failed, because its dead letter could never be redriven once the
+                // cursor had passed it.
                 if self.jobs.get(&position).is_some_and(|job| job.state == JobState::Failed) {
                     step = RedriveStep::RetryLater;
                     break;
@@ -139,8 +141,7 @@ impl Queue {
             cursor.set(lane.origin, lane.partition, next);
         }
         let record = self.dead_letters.stream_mut(lane.stream);
-        // Dead letters deleted by retention are not reported individually, so the count is reset at the end of the
-        // stream.
+        // Zero the count at the end of the stream, because dead letters deleted by retention were never subtracted.
         let is_empty = record.end.lanes().next().is_some() && cursor.has_reached(&record.end);
         record.count = if is_empty { 0 } else { record.count.saturating_sub(processed) };
         record.redrive_cursor = cursor;

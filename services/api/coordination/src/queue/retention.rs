@@ -17,7 +17,8 @@ impl Queue {
             return;
         }
         let from = self.lane_state_mut(lane).next;
-        // A worker may still finish a job in progress. Otherwise the job is abandoned at its next try.
+        // Existing jobs do not count as lost yet, because a worker may still finish them. Otherwise they are abandoned
+        // at their next try.
         let job_offsets: Vec<Offset> = self.jobs.range(lane, from, next).map(|(offset, _)| offset).collect();
         self.update_lane(lane, |lane_state| {
             for offset in job_offsets {
@@ -31,7 +32,7 @@ impl Queue {
 
     /// Counts a leased job as lost, because its event can no longer be read.
     pub fn abandon(&mut self, position: EventPosition, lease_id: u64) {
-        // If its last lease has expired meanwhile, the dead letter reports it.
+        // Skip a job that has failed meanwhile, because its dead letter reports the loss.
         let is_same_lease = |job: &Job| job.lease_id == lease_id && job.state != JobState::Failed;
         let Some(job) = self.jobs.get(&position).filter(is_same_lease) else { return };
         self.update_lane(position.lane, |lane_state| match job.is_redriven {

@@ -64,7 +64,7 @@ fn dead_job_without_content_is_lost() {
     feed_events(&mut queue, 0, 0, &[""]);
     reject(&mut queue, now);
     dead_letter(&mut queue, DEAD_LETTER_STREAM, 2);
-    // After a takeover, one job can have two dead letters.
+    // After another region takes the queue over, one job can have two dead letters.
     let mut letters = redrive_batch(DEAD_LETTER_STREAM, 0, &[Some(position(0, 0)); 2]);
     for (_, letter) in &mut letters.letters {
         letter.as_mut().unwrap().is_lost = true;

@@ -26,8 +26,7 @@ use crate::group::Now;
 use crate::queue_settings::{MAX_DELAY_MS, Settings};
 use crate::stored::{GroupId, row};
 
-/// Caps the remaining time of a restored lease, as the next constant does for a delay. The clocks of two nodes may
-/// differ or jump.
+/// Caps the remaining time of a lease loaded from the log, because the previous coordinator's clock may have differed.
 const MAX_RESTORED_LEASE: Duration = Duration::from_secs(12 * 3600);
 const MAX_RESTORED_DELAY: Duration = Duration::from_millis(MAX_DELAY_MS);
 
@@ -63,7 +62,7 @@ impl Queue {
         rows
     }
 
-    /// Marks the whole state for writing, after it was loaded from another log.
+    /// Marks the whole queue state for writing, after it was loaded from another region's log.
     pub fn mark_all_dirty(&mut self) {
         for (lane, lane_state) in &mut self.lanes {
             lane_state.progress.mark_all_dirty();
@@ -73,7 +72,7 @@ impl Queue {
         self.dead_letters.is_dirty = true;
     }
 
-    /// Continues in this region, under a new term, from the rows of another region.
+    /// Makes this region continue a queue loaded from another region's rows, under a new `term` (ownership generation).
     pub fn take_over(&mut self, term: u64) {
         // A producer's sequences are per region, so the last batch of dead letters cannot be continued here.
         (self.term, self.dead_letters.batch) = (term, None);
@@ -181,7 +180,7 @@ impl QueueLoader {
         self.queue.memory()
     }
 
-    /// Loads the next row. Rows of other terms are ignored.
+    /// Loads the next row. Ignores rows written under another term (ownership generation) of the queue.
     pub fn load_row(&mut self, StateRow { key, value }: &StateRow) {
         let (term, [settled_prefix, jobs_prefix, letters_key]) = (self.queue.term, &self.key_prefixes);
         if let Some(suffix) = key.strip_prefix(&settled_prefix[..]) {
@@ -207,8 +206,8 @@ impl QueueLoader {
     /// Returns the loaded queue. Its leases stay valid until they expire.
     pub fn finish(mut self) -> Queue {
         self.restore_lanes();
-        // New lease ids must exceed those in the last batch, so that a job that fails again is not mistaken for part
-        // of it.
+        // New lease ids must exceed those in the last dead-letter batch, so that a job that fails again is not
+        // mistaken for part of that batch.
         let batch_jobs = self.queue.dead_letters.batch.iter().flat_map(|batch| &batch.letters);
         let last = batch_jobs.map(|(_, lease_id)| *lease_id).max().unwrap_or(0);
         self.queue.last_lease_id = self.queue.last_lease_id.max(last);
@@ -233,7 +232,8 @@ impl QueueLoader {
         let position = EventPosition { lane, offset: Offset(stored.offset) };
         self.queue.last_lease_id = self.queue.last_lease_id.max(stored.number);
         let lane_state = self.queue.lanes.get(&lane);
-        // A crash may have persisted the settled bit but not the removal of the job.
+        // Skip a job whose event is settled, because a crash may have persisted the settled bit but not the job's
+        // removal.
         let is_settled = lane_state.is_some_and(|lane_state| lane_state.progress.is_settled(position.offset));
         if is_settled && !stored.again {
             return;

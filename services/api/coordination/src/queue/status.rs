@@ -51,7 +51,8 @@ impl Queue {
         self.last_poll.as_ref().map(|(worker, polled_at)| (worker_name(worker), *polled_at))
     }
 
-    /// Time since workers last used the queue. Zero if unknown, and while dead letters are pending: a takeover would publish them twice.
+    /// Returns the time since workers last used the queue. Returns zero if unknown, and while dead letters are pending,
+    /// because a takeover by another region would publish them twice.
     pub fn idle_time(&self, now: Now) -> Duration {
         let since = self.last_active.filter(|_| !self.has_failed_jobs());
         since.map_or(Duration::ZERO, |since| now.instant.saturating_duration_since(since))

@@ -18,7 +18,7 @@ use meridian_transport::metering::grpc_timeout;
 
 type ResponseFuture = BoxFuture<'static, Result<Response<Body>, Infallible>>;
 
-/// Authenticates each call and passes it to a service built by `service`.
+/// Authenticates each call and passes it to a service built by `make_service`.
 #[derive(Clone)]
 pub struct AuthService<F> {
     gateway: Gateway,
@@ -67,8 +67,8 @@ where
     }
 }
 
-/// Rejects a client that has talked to another bootstrap of this cluster, and adds this node's bootstrap id to the
-/// response.
+/// Rejects a client that earlier connected to a separately bootstrapped cluster with the same id (split brain), and
+/// adds this node's bootstrap id to the response.
 fn with_bootstrap_check(
     gateway: Gateway,
     request: Request<Body>,
@@ -86,7 +86,7 @@ fn with_bootstrap_check(
             gateway.local_node().node,
             String::from_utf8_lossy(client_bootstrap_id.as_bytes())
         );
-        // Clients try another node after NOT_READY.
+        // Use NOT_READY, so that the client tries another node.
         let status = Status::from(ApiError::new(Reason::NotReady, message));
         return Box::pin(std::future::ready(Ok(status.into_http())));
     }

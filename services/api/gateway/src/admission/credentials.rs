@@ -32,7 +32,7 @@ pub enum AuthError {
          for a service or a user, or an API key"
     )]
     NotClientPrincipal(String),
-    /// A certificate can outlive the service account that it names.
+    /// The certificate names a service account that does not exist, for example because it was deleted.
     #[error(
         "the certificate was issued for {0}, but that service account does not exist; create it with \
          `meridian service-account create {0}`"
@@ -86,7 +86,7 @@ fn certificate_principal(names: &CertificateNames) -> Result<PrincipalName, Auth
 /// # Errors
 /// Fails if the name is invalid or identifies a node.
 pub(crate) fn parse_client_principal(name: &str) -> Result<PrincipalName, AuthError> {
-    // Nodes call each other on the peer listener, not here.
+    // Reject node certificates, because nodes call each other on the peer listener.
     let caller = PrincipalName::new(name).ok().filter(|principal| principal.kind() != PrincipalKind::Node);
     caller.ok_or_else(|| AuthError::NotClientPrincipal(name.to_owned()))
 }

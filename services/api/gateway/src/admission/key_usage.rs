@@ -9,7 +9,7 @@ use meridian_metadata::catalog::{AccessChange, Catalog, Change};
 
 use crate::gateway::Gateway;
 
-/// Precision of a key's `last_used` time.
+/// Precision of an API key's `last_used` time.
 const LAST_USED_RESOLUTION: Duration = Duration::from_secs(3600);
 /// Interval at which key uses are written to the catalog, many keys per command.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(30);
@@ -40,7 +40,7 @@ pub async fn run_key_usage_writer(gateway: Gateway) {
             let change = Change::ChangeAccess(AccessChange::RecordKeyUse(ids.to_vec()));
             match gateway.propose_change(change).await {
                 Ok(_) => gateway.used_keys().mark_recorded(ids),
-                // The ids stay queued for the next flush.
+                // The API key ids stay queued for the next flush.
                 Err(error) => tracing::debug!(%error, "failed to record API key usage; will retry"),
             }
         }

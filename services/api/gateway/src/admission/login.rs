@@ -48,7 +48,8 @@ impl Gateway {
                 return Ok((key.clone(), signature));
             }
             Some((key, _)) => KeyAuthError::Expired(key.id).into(),
-            // SCRAM cannot succeed without a key: the client expects a signature derived from it.
+            // SCRAM fails even with authentication disabled, because the client expects a signature derived from its
+            // API key.
             None if !self.config().auth_required => AuthError::AuthDisabled,
             None => AuthError::InvalidProof(redact_secrets(proof.principal.as_str())),
         };

@@ -44,7 +44,7 @@ impl Gateway {
     }
 
     fn tenant_name(&self, tenant: &str) -> Result<TenantName, ApiError> {
-        // Calls that need a fully ready node check that themselves.
+        // Require only a readable node here. Calls that need a fully ready node check that themselves.
         self.check_readable()?;
         if tenant.is_empty() {
             return self.default_tenant();
@@ -135,11 +135,8 @@ impl Gateway {
         }
     }
 
-    /// Looks up a stream in a catalog that has every acknowledged change. Does not wait while this node holds its read
-    /// lease.
-    ///
-    /// # Errors
-    /// See [`Gateway::stream_with_id`].
+    /// Looks up a stream once this node's catalog is known to have every acknowledged change. That needs no wait while
+    /// the node holds the catalog's read lease.
     pub(crate) async fn current_stream(
         &self,
         stream: Option<&v1::StreamRef>,
@@ -221,7 +218,7 @@ impl Gateway {
         Ok((tenant, name))
     }
 
-    /// Returns a cursor positioned at a deleted stream's stray events, after all its other events.
+    /// Returns a cursor at the first events that were accepted after `stream` was deleted (its stray events).
     pub(crate) async fn cursor_before_strays(&self, stream: StreamId) -> Result<Cursor, ApiError> {
         let state = self.catalog().state();
         let deletion = state.deletion(stream).ok_or_else(|| no_pending_deletion(stream))?;
@@ -291,7 +288,8 @@ fn lookup_unavailable(name: &StreamName, cause: &dyn Display) -> ApiError {
 
 /// The remedy for a stream that does not exist. It does not depend on other streams, which the principal may not be allowed to see.
 fn missing_stream_hint(tenant: &TenantName, name: &StreamName, regions: &[&str]) -> String {
-    // A stream with such a name would hide the Kafka topic, so do not suggest creating it.
+    // If the name is a region's Kafka topic (`REGION.STREAM`), do not suggest creating a stream, which would hide that
+    // topic.
     for region in regions {
         let stream = name.as_str().strip_prefix(*region).and_then(|rest| rest.strip_prefix('.'));
         if let Some(stream) = stream.filter(|stream| !stream.is_empty()) {

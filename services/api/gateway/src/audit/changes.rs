@@ -41,7 +41,7 @@ impl CallOutcome {
         Self { outcome: "OK".to_owned(), message: None }
     }
 
-    /// The outcome of a no-op.
+    /// The outcome of a call that succeeded without changing anything.
     fn unchanged() -> Self {
         Self { outcome: "UNCHANGED".to_owned(), message: None }
     }

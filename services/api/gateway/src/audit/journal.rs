@@ -20,13 +20,13 @@ use crate::gateway::Gateway;
 use crate::gateway::caller::Caller;
 use crate::system_events::publish_system_events;
 
-/// Timeout for storing a record that a change waits for. Roughly the duration of an election.
+/// Timeout for storing the audit record that must precede a change. Roughly the duration of a leader election.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for writes that no caller waits for. A write that times out may still succeed, which duplicates the record.
 const BACKGROUND_WRITE_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Maximum time that a response is delayed while its outcome is recorded.
 const OUTCOME_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Interval between checks for pending records.
+/// Interval between checks for audit records that have not been published yet.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Time that each region gets to publish the records buffered in the catalog before the next region tries.
@@ -34,8 +34,7 @@ const REGION_STAGGER: Duration = Duration::from_secs(5);
 /// Maximum number of catalog-buffered records published in one batch.
 const MAX_BATCH_RECORDS: usize = 100;
 
-/// Serialises a record with secrets redacted. Callers sometimes send a key in place of its id, and audit readers must
-/// not see it.
+/// Serialises an audit record with secrets redacted, because callers sometimes send an API key in place of its id.
 fn encode_record(event: &AuditEvent) -> Result<Bytes, ApiError> {
     let json = serde_json::to_string(event);
     let json = json.map_err(|error| ApiError::new(Reason::Internal, error.to_string()))?;
@@ -44,7 +43,8 @@ fn encode_record(event: &AuditEvent) -> Result<Bytes, ApiError> {
 
 /// Wraps a record in a stream event keyed by its principal.
 fn to_stream_event(json: Bytes) -> Event {
-    // A record from another release may have unknown fields, so the original bytes are published.
+    // Publish the original bytes, because an audit record from another release may have fields that this one does not
+    // know.
     let record: AuditEvent = serde_json::from_slice(&json).unwrap_or_default();
     Event {
         key: record.principal.map(Bytes::from),
@@ -154,8 +154,8 @@ impl Gateway {
         let _ = tokio::time::timeout(OUTCOME_WAIT_TIMEOUT, task).await;
     }
 
-    /// Publishes records to this region's lane. The future is boxed so that it does not enlarge every call, as few
-    /// calls are changes.
+    /// Publishes audit records to this region's lane. The future is boxed so that it does not enlarge the futures of
+    /// calls that are not audited.
     fn publish_audit(&self, records: Vec<Bytes>, timeout: Duration) -> BoxFuture<'_, Result<(), ApiError>> {
         Box::pin(async move {
             let row = self.open_audit().await?;
@@ -209,7 +209,7 @@ impl Gateway {
         }
     }
 
-    /// Writes the remaining aggregated denials. Call this at shutdown, once no more can arrive.
+    /// Writes the remaining aggregated records of denied requests. Call this at shutdown, once no more can arrive.
     pub async fn flush_audit(&self) {
         if self.is_audit_enabled() {
             let remaining = self.denials().lock().take_final(self.clock().now());
@@ -266,7 +266,7 @@ impl Gateway {
             state.pending_audit_events().take(MAX_BATCH_RECORDS).map(|(number, json)| (number, json.clone()));
         let (numbers, records): (Vec<u64>, Vec<Bytes>) = backlog.unzip();
         self.publish_audit(records, BACKGROUND_WRITE_TIMEOUT).await?;
-        // If this fails, the records are published again. Readers deduplicate them by id and stage.
+        // If this proposal fails, the audit records are published again, and readers deduplicate them by id and stage.
         self.propose_change(Change::Audit(AuditChange::Published(numbers))).await.map(drop)
     }
 }

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 const MAX_TARGET_CHARS: usize = 600;
 /// The size limit of a record's details, as JSON.
 const MAX_DETAILS_BYTES: usize = 8 * 1024;
-/// A list in a record has at most this many names, followed by a count of the others.
+/// Maximum number of names in a list in an audit record. Further names are only counted.
 const MAX_LISTED_NAMES: usize = 50;
 
 /// The information in an audit record that the request does not contain.
@@ -29,7 +29,8 @@ pub(super) struct AuditContext<'a> {
     pub new_key: NewKeyId,
 }
 
-/// The ID for an API key that the call creates. The ID is chosen in advance, so that the record of the request contains it.
+/// The ID for an API key that the call creates. It is chosen before the call runs, so that the audit record can contain
+/// it.
 #[derive(Clone, Copy, Debug)]
 pub struct NewKeyId(pub KeyId);
 
@@ -61,7 +62,7 @@ pub(super) fn truncate(text: &str, max_chars: usize) -> String {
     }
 }
 
-/// Adds the values that an `audit` option cannot express. Most calls have none.
+/// Adds the audit values that the proto method's `audit` option cannot express. Most methods have none.
 fn add_computed_values(
     summary: &mut RequestSummary,
     call: &RpcMethod,
@@ -160,7 +161,7 @@ fn add_computed_values(
             }
         }
         "DeleteQuota" => name_tenant_quota(target, &decode::<v1::DeleteQuotaRequest>(message)?.tenant),
-        // The usage stream has the text itself.
+        // Record only a hash of the rate card, because the usage stream stores its full text.
         "PutRateCard" => {
             let text = decode::<v1::PutRateCardRequest>(message)?.text;
             details["blake3"] = blake3::hash(text.as_bytes()).to_string().into();
@@ -198,7 +199,7 @@ fn start_json(start: Option<v1::GroupStart>) -> Value {
     }
 }
 
-/// Replaces the declared target, which names a principal, if the quota belongs to a tenant.
+/// Sets the audit target to the tenant's quota if `tenant` is not empty. By default the target names a principal.
 fn name_tenant_quota(target: &mut String, tenant: &str) {
     if !tenant.is_empty() {
         *target = format!("quota of tenant {tenant}");
@@ -219,7 +220,8 @@ fn add_names(details: &mut Value, key: &str, names: impl IntoIterator<Item = imp
     }
 }
 
-/// An organisation can have thousands of tenants, so its record names only those that are added, relabelled or removed.
+/// Records the tenants that are added, relabelled or removed. Unchanged tenants are omitted, because an organisation
+/// can have thousands.
 fn add_tenant_changes(details: &mut Value, organisation: &v1::Organisation, billing: &Billing) {
     fn labels_by_tenant(organisation: &v1::Organisation) -> BTreeMap<&String, &BTreeMap<String, String>> {
         organisation.tenants.iter().map(|tenant| (&tenant.name, &tenant.labels)).collect()

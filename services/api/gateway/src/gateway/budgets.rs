@@ -4,33 +4,34 @@ use std::sync::Arc;
 
 use meridian_transport::byte_budget::ByteBudget;
 
-/// Total memory for the decoded events of large publishes. Fits several of the maximum size.
+/// Total memory for the decoded events of large publishes. It fits several publishes of the maximum size.
 pub const DECODED_BYTES: u64 = 64 << 20;
 
-/// Total memory for large cursors and for batches that wait for other lanes. Separate from the delivery budget, because
-/// these are long-lived.
+/// Total memory for large cursors and for batches that wait for other lanes. They are long-lived, so they do not share
+/// the delivery budget.
 pub const CURSOR_BYTES: u64 = 48 << 20;
 
-/// Memory for unpacking batches for subscribers, in addition to the batches themselves. Fits several of the maximum
-/// size.
+/// Total memory for unpacking batches for subscribers, in addition to the packed batches. It fits several batches of
+/// the maximum size.
 pub const UNPACKED_BYTES: u64 = 64 << 20;
 
-/// Memory for metering, excluding the ledger: reports that wait for a second region, and frames being written or read.
+/// Memory for usage metering, excluding the ledger. It covers usage reports that wait to reach a second region, and
+/// frames being written or read.
 pub const USAGE_BYTES: u64 = 32 << 20;
 
 /// The memory budgets shared by all calls on a node.
 pub struct Budgets {
-    /// Request messages, until the shard has processed them.
+    /// Memory for request messages, reserved until the shard has processed them.
     pub requests: Arc<ByteBudget>,
-    /// Decoded events of large publishes.
+    /// Memory for the decoded events of large publishes.
     pub decoded: Arc<ByteBudget>,
-    /// Batches being sent to subscribers.
+    /// Memory for batches being sent to subscribers.
     pub delivery: Arc<ByteBudget>,
-    /// Large cursors.
+    /// Memory for large subscription cursors.
     pub cursors: Arc<ByteBudget>,
-    /// Batches being unpacked for subscribers.
+    /// Memory for batches being unpacked for subscribers.
     pub unpacked: Arc<ByteBudget>,
-    /// The keys of latest-by-key reads.
+    /// Memory for the event keys tracked by latest-by-key reads.
     pub keys: Arc<ByteBudget>,
 }
 

@@ -10,11 +10,12 @@ use std::time::Duration;
 
 use meridian_types::StreamId;
 
-/// Maximum number of streams with their own series.
+/// Maximum number of streams that get their own metric series.
 pub(crate) const MAX_STREAM_SERIES: usize = 100;
-/// Half-life of a stream's load.
+/// Half-life of the decaying byte count by which streams are ranked.
 const HALF_LIFE: Duration = Duration::from_secs(600);
-/// A stream replaces another only when it is this many times as busy, so that similar streams do not flap.
+/// A stream takes over another stream's metric series only when it is this many times as busy, so that similar streams
+/// do not flap.
 const REPLACEMENT_FACTOR: f64 = 2.0;
 
 /// Events and bytes published to and delivered from a stream.
@@ -39,12 +40,12 @@ impl AddAssign for Throughput {
 struct StreamLoad {
     /// Bytes of traffic, with exponential decay.
     load: f64,
-    /// Traffic counted while the stream had its own series.
+    /// Traffic counted while the stream had its own metric series.
     total: Throughput,
     is_exported: bool,
 }
 
-/// Tracks the load of streams and decides which ones are exported.
+/// Tracks the load of streams and decides which ones get their own metric series.
 #[derive(Debug, Default)]
 pub(crate) struct BusiestStreams {
     streams: HashMap<StreamId, StreamLoad>,
@@ -52,7 +53,7 @@ pub(crate) struct BusiestStreams {
 }
 
 impl BusiestStreams {
-    /// Adds the traffic of the last `elapsed` period. Returns the streams that lost their series.
+    /// Adds the traffic of the last `elapsed` period. Returns the streams that lost their metric series.
     pub fn add(
         &mut self,
         throughput: &[(StreamId, Throughput)],
@@ -74,17 +75,18 @@ impl BusiestStreams {
         removed
     }
 
-    /// Returns the totals of the streams that have their own series.
+    /// Returns the totals of the streams that have their own metric series.
     pub fn exported(&self) -> impl Iterator<Item = (StreamId, Throughput)> {
         self.streams.iter().filter(|(_, stream)| stream.is_exported).map(|(id, stream)| (*id, stream.total))
     }
 
-    /// Returns the combined total of all other streams.
+    /// Returns the combined traffic of the streams that have no metric series of their own.
     pub fn others(&self) -> Throughput {
         self.others
     }
 
-    /// Decays all loads, and removes deleted streams and idle ones without a series.
+    /// Decays every stream's load, and forgets deleted streams and idle unexported ones. Returns the streams that lost
+    /// their metric series.
     fn decay(&mut self, elapsed: Duration, exists: &impl Fn(StreamId) -> bool) -> Vec<StreamId> {
         let factor = 0.5_f64.powf(elapsed.as_secs_f64() / HALF_LIFE.as_secs_f64());
         let mut removed = Vec::new();

@@ -24,7 +24,7 @@ pub enum Caller {
 pub struct AuthenticatedCaller {
     pub principal: PrincipalName,
     pub auth_method: AuthMethod,
-    /// `None` if another node forwarded the call.
+    /// The client's connection, or `None` if another node forwarded the call.
     pub connection: Option<Connection>,
     pub needs: Requirement,
     /// The resource last authorized. It is rechecked so that the call ends when access is revoked.

@@ -20,8 +20,8 @@ impl Default for DeliveryScheduler {
 }
 
 impl DeliveryScheduler {
-    /// Runs `delivery` after the earlier ones. The permit is released as soon as the delivery waits for its reader, the
-    /// disk or another node.
+    /// Runs `delivery` after the deliveries queued before it. Its permit is released as soon as it waits for its
+    /// reader, the disk or another node.
     pub async fn run<T>(&self, delivery: impl Future<Output = T>) -> T {
         let mut delivery = pin!(delivery);
         let permit = self.0.acquire().await;

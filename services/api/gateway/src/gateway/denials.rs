@@ -10,11 +10,11 @@ use meridian_types::Timestamp;
 
 /// Maximum number of audit events written in a burst.
 const BURST_EVENTS: u64 = 100;
-/// One more event is allowed per interval, which amounts to at most 10 MB a day.
+/// The rate limiter allows one more audit event per interval, which amounts to at most 10 MB a day.
 const REFILL_INTERVAL_MS: u64 = 6_000;
-/// After an event is written, further denials with the same key are only counted for this long.
+/// After an audit event is written, further denials with the same `DenialKey` are only counted for this long.
 const AGGREGATION_WINDOW_MS: u64 = 60_000;
-/// Maximum number of distinct keys. Denials beyond that share one catch-all entry.
+/// Maximum number of distinct `DenialKey`s tracked. Denials beyond that share one catch-all entry.
 const MAX_KEYS: usize = 500;
 
 /// The fields by which denials are grouped.
@@ -40,9 +40,9 @@ impl DenialKey {
 #[derive(Debug)]
 struct DenialEntry {
     event: AuditEvent,
-    /// Denials since the last written event.
+    /// Number of denials since the last audit event was written for this entry.
     count: u64,
-    /// When the last event for this key was written.
+    /// When the last audit event for this entry was written.
     written_at: Option<Timestamp>,
 }
 
@@ -51,9 +51,9 @@ impl DenialEntry {
         self.count > 0 && self.is_window_over(now)
     }
 
-    /// Whether no event for this key was written within the aggregation window.
+    /// Whether a full aggregation window has passed since this entry's last audit event.
     fn is_window_over(&self, now: Timestamp) -> bool {
-        // The clock may have been set back.
+        // A write time in the future means that the clock was set back, which also ends the window.
         self.written_at
             .is_none_or(|written| now < written || now.0 >= written.0.saturating_add(AGGREGATION_WINDOW_MS))
     }
@@ -69,7 +69,7 @@ pub(crate) struct DenialAggregator {
 }
 
 impl DenialAggregator {
-    /// Records an event, which may stand for several denials.
+    /// Queues an audit event, which may stand for several denials.
     pub fn record(&mut self, mut event: AuditEvent) {
         let mut key = DenialKey::from_event(&event);
         if self.entries.len() >= MAX_KEYS && !self.entries.contains_key(&key) {
@@ -83,7 +83,7 @@ impl DenialAggregator {
         self.entries.insert(key, DenialEntry { event, count, written_at });
     }
 
-    /// Takes the events that are due. The caller must record them again if the write fails.
+    /// Takes the audit events that are due to be written. The caller must record them again if the write fails.
     pub fn take_due(&mut self, now: Timestamp) -> Vec<AuditEvent> {
         self.refilled_at = self.refilled_at.min(now);
         let refilled = (now.0 - self.refilled_at.0) / REFILL_INTERVAL_MS;
@@ -95,7 +95,7 @@ impl DenialAggregator {
         };
         let mut due: Vec<&mut DenialEntry> =
             self.entries.values_mut().filter(|entry| entry.is_due(now)).collect();
-        // New keys come first, then those that have waited longest.
+        // Entries that were never written come first, then those that have waited longest.
         due.sort_by_key(|entry| entry.written_at);
         let available = usize::try_from(BURST_EVENTS - self.spent_tokens).unwrap_or(0);
         let events = due.into_iter().take(available).map(|entry| {

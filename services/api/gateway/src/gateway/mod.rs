@@ -46,9 +46,9 @@ use meridian_transport::metering::MeteringLayer;
 /// A name and colour that distinguish this cluster from others at a glance.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Environment {
-    /// For example `production`.
+    /// The environment's name, for example `production`.
     pub name: String,
-    /// Formatted as `#rrggbb`.
+    /// The environment's colour, formatted as `#rrggbb`.
     pub colour: String,
 }
 
@@ -65,7 +65,7 @@ pub struct GatewayConfig {
     pub max_subscribers: usize,
     /// Bytes read ahead for one subscription.
     pub subscriber_buffer_bytes: usize,
-    /// Total memory for the keys of all latest-by-key reads.
+    /// Total bytes of memory for the event keys tracked by all latest-by-key reads.
     pub latest_by_key_bytes: u64,
     /// A subscriber that has credit but reads nothing for this long is disconnected.
     pub slow_reader_timeout: Duration,
@@ -155,7 +155,7 @@ impl Gateway {
         self
     }
 
-    /// See [`Gateway::with_deadline`].
+    /// The deadline for the current call's optional waits, if there is one.
     pub(crate) fn call_deadline(&self) -> Option<Instant> {
         self.deadline
     }
@@ -165,7 +165,7 @@ impl Gateway {
         self.incoming.as_deref()
     }
 
-    /// Denials that are not in the audit stream yet.
+    /// Denied requests that are not written to the audit stream yet.
     pub(crate) fn denials(&self) -> &Mutex<DenialAggregator> {
         &self.shared.denials
     }

@@ -119,7 +119,7 @@ mod tests {
             is_propagated(&increased_again, 14, now + PROPAGATION_TIMEOUT, 13),
             "one node alone holds nobody up"
         );
-        // An outdated row is not a new increase.
+        // A stream row with an older partition count does not start a new wait.
         assert!(is_propagated(&increased, 14, now, 13));
     }
 

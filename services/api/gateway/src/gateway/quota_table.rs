@@ -20,11 +20,11 @@ use self::account::{Account, CallerQuotas};
 use self::allowance::Allowance;
 use meridian_transport::byte_budget::ByteBudget;
 
-/// Total memory for the first batches of throttled publish streams. A stream's tenant is known only after its first
-/// batch is read.
+/// Total memory for the first batches of throttled publish streams. These batches must be read before throttling,
+/// because they name the tenant.
 pub const THROTTLED_BATCH_BYTES: u64 = 16 << 20;
 
-/// The quota demand that one node reported, by subject.
+/// The quota demand that one node reported, keyed by quota holder (a tenant or a principal).
 pub(crate) type DemandsBySubject = HashMap<String, Vec<v1::QuotaDemand>>;
 
 /// The accounts of all tenants and principals that have a quota.
@@ -48,7 +48,7 @@ impl Accounts {
 /// The quota accounts on this node, and the demand reported by its peers.
 pub struct QuotaTable {
     accounts: ArcSwap<Accounts>,
-    /// Time origin of the rate limiters.
+    /// The instant from which the rate limiters measure time.
     started_at: Instant,
     peer_demands: Mutex<BTreeMap<NodeId, (Instant, Arc<DemandsBySubject>)>>,
     throttled_budget: Arc<ByteBudget>,
@@ -95,7 +95,7 @@ impl QuotaTable {
         self.started_at.elapsed()
     }
 
-    /// The budget of [`THROTTLED_BATCH_BYTES`].
+    /// The memory budget for the first batches of throttled publish streams.
     pub fn throttled_budget(&self) -> &ByteBudget {
         &self.throttled_budget
     }

@@ -1,4 +1,4 @@
-//! Counts the readers of each stream on this node, and caches encoded responses so that they can share them.
+//! Counts the readers of each stream on this node, and caches encoded responses for those readers to share.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
@@ -12,10 +12,11 @@ use meridian_transport::byte_budget::{ByteBudget, BytePermit};
 
 /// Total memory for cached responses, across all streams.
 pub const RESPONSE_CACHE_BYTES: u64 = 16 << 20;
-/// Maximum cached size of one batch's responses. Encoding larger ones costs little more than copying them.
+/// Maximum size of one batch's responses that is cached. Larger ones are not cached, because encoding them costs little
+/// more than copying.
 const MAX_ENTRY_BYTES: usize = 16 * 1024;
 
-/// With fewer readers, caching costs more than it saves, so each reader encodes its own responses.
+/// Minimum number of readers for which a stream's responses are cached. With fewer, caching costs more than it saves.
 const MIN_READERS_TO_SHARE: usize = 8;
 /// Cache size per lane. At 5,000 events of 1 KiB per second over 4 partitions, it fills in 90 ms.
 const LANE_CACHE_BYTES: usize = 128 * 1024;
@@ -25,9 +26,9 @@ const LANE_CACHE_MEMORY: u64 = (LANE_CACHE_BYTES + LANE_CACHE_BATCHES * size_of:
 /// The encoding of responses. Readers that use the same form receive identical bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ResponseForm {
-    /// Batches as they are stored.
+    /// Responses carry whole batches, as stored in the log.
     Batches,
-    /// Individual events, unfiltered.
+    /// Responses carry individual events, with no filter applied.
     Events,
 }
 
@@ -152,7 +153,7 @@ impl LaneCache {
 
     fn add(&mut self, (first, next): (Offset, Offset), responses: &[u8], credit: u64) {
         let last = self.batches.back();
-        // Another reader already cached this batch, or this reader is lagging.
+        // Skip the batch if another reader already cached it or a later one.
         if last.is_some_and(|last| first < last.next) {
             return;
         }

@@ -16,13 +16,13 @@ use super::busiest_streams::{BusiestStreams, Throughput};
 use meridian_transport::metrics::{Metrics, SetCounter as _, StreamLabel};
 
 const STREAMS_PER_CHUNK: usize = 256;
-/// The catalog assigns consecutive stream ids from an arbitrary start. Streams beyond the first million share one
-/// counter.
+/// Enough counter chunks for about a million consecutive stream ids. Any further streams share one set of counters.
 const MAX_CHUNKS: usize = 4096;
-/// Label of the series shared by all other streams. It is not a valid stream name.
+/// Label of the metric series shared by all streams that lack their own. It is not a valid stream name, so it cannot
+/// collide.
 const OTHERS_LABEL: &str = "(others)";
 
-/// A stream's traffic since the last export.
+/// A stream's traffic since the last export to the metrics.
 #[derive(Debug, Default)]
 pub struct StreamCounters {
     published_events: AtomicU64,
@@ -72,7 +72,7 @@ pub struct StreamCounts {
     export_state: Mutex<ExportState>,
 }
 
-/// State carried from one export to the next.
+/// State carried from one metrics export to the next.
 struct ExportState {
     exported_at: Instant,
     busiest: BusiestStreams,
@@ -154,7 +154,7 @@ fn set_counters(metrics: &Metrics, label: &StreamLabel, sum: Throughput) {
     }
 }
 
-/// The label includes the tenant, because stream names are unique only within a tenant.
+/// Builds a stream's metric label. It includes the tenant, because stream names are unique only within a tenant.
 fn stream_label(catalog: &Catalog, id: StreamId) -> StreamLabel {
     StreamLabel { stream: qualified_stream_name(catalog, id) }
 }

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use super::caller::{AuthenticatedCaller, Caller};
 
-/// Number of stripes. Any further threads share them.
+/// Number of per-thread counter sets (stripes). If there are more threads, they share stripes.
 const STRIPES: usize = 64;
 /// Maximum number of per-principal rows in a stripe. Further usage is attributed to the stream only, as streams are
 /// bounded but stream-principal pairs are not.
@@ -158,7 +158,8 @@ fn thread_stripe() -> usize {
     STRIPE_INDEX.with(|index| *index)
 }
 
-/// The usage of a batch submitted to its shard. It is counted on drop, as doubtful unless the shard has responded.
+/// The usage of a batch submitted to its shard, recorded on drop. Without a response from the shard, its bytes count as
+/// `doubtful_bytes`.
 pub struct PendingBatchUsage {
     stripes: Arc<[Stripe]>,
     key: UsageKey,
@@ -175,8 +176,8 @@ impl PendingBatchUsage {
                 let (ingress_bytes, requests) = (self.amounts.doubtful_bytes, self.is_request.into());
                 self.amounts = UsageAmounts { ingress_bytes, requests, ..UsageAmounts::default() };
             }
-            // A duplicate stays doubtful, as does a batch that the next leader may still commit after this one stepped
-            // down.
+            // The bytes stay in `doubtful_bytes` for a duplicate, and for a batch that the next leader may still
+            // commit.
             Ok(_) | Err(Rejection::NotLeader | Rejection::Damaged) => {}
             Err(_) => self.amounts = UsageAmounts::default(),
         }

@@ -7,7 +7,7 @@ use meridian_types::Timestamp;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// The last use of each key that is not in the catalog yet.
+/// The last-use time of each API key, buffered until it is written to the catalog.
 #[derive(Debug, Default)]
 pub struct UsedKeys {
     last_used: Mutex<BTreeMap<KeyId, Timestamp>>,
@@ -15,29 +15,29 @@ pub struct UsedKeys {
 }
 
 impl UsedKeys {
-    /// Records a use of a key. `is_first` means that the catalog has no earlier use of it.
+    /// Records a use of an API key. `is_first_use` means that the catalog has no earlier use of the key.
     pub fn insert(&self, id: KeyId, now: Timestamp, is_first: bool) {
         if self.last_used.lock().insert(id, now).is_none() && is_first {
             self.first_use.notify_one();
         }
     }
 
-    /// Resolves when a key is used for the first time.
+    /// Resolves when an API key is used for the first time.
     pub async fn until_first_use(&self) {
         self.first_use.notified().await;
     }
 
-    /// Returns the key's last use, if it is not in the catalog yet.
+    /// Returns the API key's last-use time, if that time is not in the catalog yet.
     pub fn last_used(&self, id: KeyId) -> Option<Timestamp> {
         self.last_used.lock().get(&id).copied()
     }
 
-    /// Returns the ids of all buffered keys.
+    /// Returns the ids of the API keys that have a buffered use.
     pub fn ids(&self) -> Vec<KeyId> {
         self.last_used.lock().keys().copied().collect()
     }
 
-    /// Removes keys whose use the catalog has recorded.
+    /// Removes the API keys whose use the catalog has recorded.
     pub fn mark_recorded(&self, ids: &[KeyId]) {
         let mut last_used = self.last_used.lock();
         for id in ids {

@@ -45,7 +45,7 @@ pub(crate) fn deadline_exceeded() -> ApiError {
     )
 }
 
-/// The permits that a batch holds for as long as the node has it in memory.
+/// The memory-budget permits that a batch keeps while the node has it in memory.
 #[derive(Default)]
 pub struct BatchMemory {
     _message: BytePermit,
@@ -53,7 +53,8 @@ pub struct BatchMemory {
 }
 
 impl BatchMemory {
-    /// `message` is the permit for the request's bytes. `events` covers any excess from the budget for decoded events.
+    /// `message` is the permit for the request's bytes. `events` is the permit for any extra memory that the decoded
+    /// events need.
     pub fn new(message: BytePermit, events: BytePermit) -> Self {
         Self { _message: message, _events: events }
     }
@@ -94,7 +95,7 @@ pub struct CheckedBatch {
     pub memory: BatchMemory,
     /// Number of regions that must store the batch before it is acknowledged.
     pub regions: u32,
-    /// False if the node itself publishes the batch.
+    /// Whether a client published the batch, rather than the node itself.
     pub from_client: bool,
 }
 
@@ -161,7 +162,7 @@ impl Gateway {
     /// Checks that the stream accepts publishes, and charges the batch to the caller's quotas. Call once per batch.
     pub(crate) fn admit_publish(&self, stream: &StreamRow, batch: &[u8]) -> Result<(), ApiError> {
         self.check_ready()?;
-        // This applies even if authentication is disabled.
+        // Clients cannot publish to system streams, even if authentication is disabled.
         if stream.tenant == TenantId::SYSTEM {
             let message = format!(
                 "cannot publish to system stream {}: only the cluster itself writes to it",
@@ -261,7 +262,7 @@ impl Gateway {
         }
         let (batch, info) = accepted.map_err(batch_error)?;
         let publish = Publish {
-            // The shard's task numbers its requests itself.
+            // A placeholder, because the shard's task assigns the request id.
             request: RequestId(0),
             tenant: stream.tenant,
             stream: stream.id,
@@ -432,8 +433,8 @@ impl Gateway {
         })
     }
 
-    /// Converts a shard's rejection to an API error. It explains if the producer's session ended because the stream was
-    /// deleted and recreated.
+    /// Converts a shard's rejection to an API error. If the producer expired because the stream was deleted and
+    /// recreated, the message says so.
     fn rejection_error(&self, reject: Rejection, stream: StreamId) -> ApiError {
         let is_expired = matches!(reject, Rejection::ProducerExpired);
         let mut error = publish_error(reject.into());

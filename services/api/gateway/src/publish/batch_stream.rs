@@ -67,7 +67,7 @@ async fn read_requests(
         // Reserve the response slot before reading the batch, so that a client that does not read its responses is not
         // read from and holds no memory.
         let permit = tokio::select! {
-            // Deadlines first, or a client that sends without a pause would starve them.
+            // Poll the deadlines first, so that a client that sends continuously cannot starve them.
             biased;
             () = deadlines.expire_next() => continue,
             () = &mut draining => break gateway.not_ready(),
@@ -205,7 +205,7 @@ async fn enqueue_local(
     }
 }
 
-/// The last stream that was looked up, and the catalog state that it came from.
+/// The last stream that was looked up, and the catalog state that its row came from.
 struct CachedStream {
     stream_ref: v1::StreamRef,
     /// Weak, so that an idle client does not keep an old catalog in memory.
@@ -213,8 +213,8 @@ struct CachedStream {
     row: Arc<StreamRow>,
 }
 
-/// Validates a batch, and writes its stream's partition count to `partitions`. `throttled_for` is the tenant whose
-/// quotas it has already waited for.
+/// Validates a batch, and writes its stream's partition count to `partitions`. `throttled_tenant` is the tenant whose
+/// quotas the batch has already waited for.
 async fn check_request(
     gateway: &Gateway,
     request: v1::PublishBatchesRequest,
@@ -316,7 +316,7 @@ impl QueueTicket {
     /// Waits until this ticket is at the front of its queue.
     async fn wait(mut self) -> Self {
         if let Some(predecessor) = self.predecessor.take() {
-            // The channel closes; nothing is ever sent.
+            // The preceding ticket signals by dropping its sender, so the receive error is expected.
             let _ = predecessor.await;
         }
         self

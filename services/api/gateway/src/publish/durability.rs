@@ -31,7 +31,7 @@ impl DurabilityWaiter for RegionWaiter {
     }
 
     fn notify(self: Box<Self>) {
-        // The waiter may just have timed out.
+        // Ignore a send error, because the waiter may just have timed out.
         let _ = self.0.send(());
     }
 }
@@ -72,7 +72,8 @@ impl Gateway {
 
     /// Returns the position of an acknowledged batch's frame.
     pub fn frame_of(&self, ack: &Ack) -> FramePosition {
-        // A retry may find its original in a past incarnation's log, which has its own seqs.
+        // Use the origin in the ack, because a retried batch may have been stored in the log of an earlier incarnation
+        // of the region.
         let home = self.host().local_shard_id(ack.lane.stream, ack.lane.partition);
         FramePosition { shard: ShardId { origin: ack.lane.origin, ..home }, seq: ack.seq }
     }

@@ -21,7 +21,8 @@ use meridian_transport::request_messages::RequestMessage;
 
 /// Bytes that an event occupies in a batch besides its key, value and headers, rounded up.
 const EVENT_OVERHEAD: usize = 32;
-/// Memory overhead of a decoded event with its result, and of a header. Two bytes on the wire are enough to create one.
+/// Memory overhead of one decoded event and its result. It is budgeted because two bytes on the wire are enough to
+/// create an event.
 const EVENT_MEMORY: u64 = 384;
 const HEADER_MEMORY: u64 = 192;
 /// Decoded events up to this size need no permit, because the per-request memory bound covers them.
@@ -39,8 +40,8 @@ async fn reserve_decode_memory(gateway: &Gateway, counts: PublishCounts) -> Resu
     gateway.budgets().decoded.acquire_with_timeout(bytes, "large publishes").await
 }
 
-/// Publishes a request's events, and returns the response with its permit. `keyless` chooses the partition of events
-/// that have neither a partition nor a key.
+/// Publishes a request's events, and returns the response with its memory permit. `keyless_partition` chooses the
+/// partition of events that have neither a partition nor a key.
 pub(crate) async fn publish_events(
     gateway: &Gateway,
     message: RequestMessage,

@@ -18,7 +18,7 @@ use crate::gateway::Gateway;
 use crate::publish::batch::{AckPolicy, BatchMemory, BatchSource, CheckedBatch};
 use meridian_reads::lane_read::read_with_permit;
 
-/// The partition of an event. `keyless` chooses for events that name neither a partition nor a key.
+/// Returns the partition of an event. `keyless_partition` is used for events that have neither a partition nor a key.
 pub(crate) fn partition_of(event: &v1::Event, keyless: u32, partitions: u32) -> Partition {
     match (event.partition, &event.key) {
         (Some(partition), _) => Partition(partition),
@@ -37,9 +37,10 @@ struct Candidate {
 /// The partition of an idempotent publish, and those that it would have had before partitions were added.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Candidates {
-    /// `None` if the events map to several partitions, which is rejected.
+    /// The partition under the current partition count. `None` if the events map to several partitions, which is
+    /// rejected.
     current: Option<Candidate>,
-    /// The former partitions, newest first and without duplicates.
+    /// The partitions that the events mapped to under earlier partition counts, newest first and without duplicates.
     previous: Vec<Candidate>,
     /// Whether the request specifies the partition.
     is_explicit: bool,
@@ -146,7 +147,7 @@ pub(crate) async fn publish_idempotent(
     gateway.finish_publish(gateway.enqueue(checked).await?).await.map_err(map_partitions_changed)
 }
 
-/// Looks for a batch in a former partition of its keys, without ever storing it there.
+/// Looks for an earlier copy of a batch in a partition that its keys used to map to. Never stores the batch there.
 async fn find_duplicate(gateway: &Gateway, probe: CheckedBatch) -> Result<Lookup, ApiError> {
     let batch = probe.publish.batch.clone();
     let mut queued = gateway.enqueue(probe).await?;

@@ -32,12 +32,12 @@ fn limits_from_labels(
 ) -> Limits {
     let mut limits = Limits::DEFAULT;
     let Some(message_bytes) = message_bytes(labels) else { return limits };
-    // Nodes of earlier releases would treat a larger event as corruption.
+    // Allow large events only once all nodes support them, because older releases would treat them as corruption.
     if level() >= FeatureLevel::LargeEvents.number() {
         limits.event_bytes = event_bytes(labels);
     }
-    // Only Kafka clients size their batches by this setting. Other clients and restores may send batches of any valid
-    // size.
+    // Only Kafka clients size their batches by `max.message.bytes`. Other clients and restores may send batches of any
+    // valid size.
     if matches!(source, BatchSource::Kafka) {
         limits.batch_bytes = message_bytes;
     }

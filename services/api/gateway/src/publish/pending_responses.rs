@@ -93,8 +93,8 @@ impl Expiring for PendingResponse {
     }
 }
 
-/// A response that waits for other regions. [`Deadlines`] owns it: a strong reference would form a cycle, because the
-/// response holds the gateway, which holds the board that holds this waiter.
+/// A weak handle to a response that waits for other regions. A strong reference would form a cycle through the gateway
+/// and its durability board.
 struct ResponseWaiter(Weak<Mutex<Option<PendingResponse>>>);
 
 impl DurabilityWaiter for ResponseWaiter {
@@ -247,7 +247,7 @@ impl<O: Expiring> Deadlines<O> {
         while self.heap.peek().is_some_and(|Reverse(entry)| entry.is_sent()) {
             self.heap.pop();
         }
-        // A pending entry at the top of the heap hides the sent ones below it.
+        // Purge the whole heap when it is large, because popping cannot reach sent responses below a pending one.
         if self.heap.len() > 2 * CLEANUP_THRESHOLD {
             self.heap.retain(|Reverse(entry)| !entry.is_sent());
         }

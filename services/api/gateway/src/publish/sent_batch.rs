@@ -24,7 +24,7 @@ pub struct SentBatch {
 }
 
 impl SentBatch {
-    /// Creates the record of a validated batch that was received at `started`.
+    /// Creates the record of a validated batch that arrived at `received_at`.
     pub fn new(
         stream: StreamId,
         info: &BatchInfo,

@@ -12,10 +12,11 @@ use crate::gateway::quota_table::account::{CallerQuotas, ThrottleStatus};
 use crate::gateway::quota_table::limit::{LimitKind, PUBLISH_LIMITS};
 use meridian_transport::call_limits::CallKind;
 
-/// A unary call is admitted if its wait would be at most this long. Otherwise streams, which resume as soon as they
-/// may, would starve it.
+/// A unary call is admitted if its quota wait would be at most this long. Without this grace, streaming calls would use
+/// the whole quota.
 pub(crate) const UNARY_GRACE: Duration = Duration::from_millis(250);
-/// A publisher that would have to wait longer gets an error, because clients treat a long silence as a dead node.
+/// The longest quota wait before a publisher gets an error instead, because clients treat a long silence as a dead
+/// node.
 pub const MAX_THROTTLE: Duration = Duration::from_secs(10);
 
 impl Gateway {

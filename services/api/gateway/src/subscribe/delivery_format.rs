@@ -19,7 +19,8 @@ use meridian_reads::lane_read::LaneBatch;
 
 /// The default message size limit of gRPC clients.
 const DEFAULT_MESSAGE_BYTES: u64 = 4 << 20;
-/// Large enough for any cursor, and for any event of a stream with the default event size limit.
+/// The smallest message size limit that a reader may set. It fits any cursor, and any event within the default event
+/// size limit.
 const MIN_MESSAGE_BYTES: u64 = 2 << 20;
 /// Upper bound on the size of a response, excluding its batch.
 pub(crate) const RESPONSE_OVERHEAD_BYTES: usize = 96;
@@ -113,12 +114,13 @@ impl DeliveryFormat {
         (records + self.part_bytes()) as u64
     }
 
-    /// Memory of the part that is being built. Events are slices of their batch, and need none.
+    /// Bytes of memory for the smaller batch being built. Zero for individual events, which are slices of the stored
+    /// batch.
     fn part_bytes(&self) -> usize {
         if self.as_events { 0 } else { self.message_bytes.min(BATCH_BYTES) }
     }
 
-    /// Splits a batch into responses, starting at offset `first`.
+    /// Splits a batch into responses, starting at `first_offset`.
     ///
     /// # Errors
     /// Fails if the batch is damaged.
@@ -156,7 +158,7 @@ pub(crate) fn batch_response(lane: Lane, batch: LaneBatch, first: Offset) -> Res
     ResponsePart { response: ResponseKind::Batch(batch), credit }
 }
 
-/// Builds the response for offsets `[first, next)`, which contain no events for the reader.
+/// Builds the response for offsets `[first_offset, next_offset)`, which contain no events for the reader.
 pub(crate) fn skipped_response(lane: Lane, first: Offset, next: Offset) -> ResponsePart {
     let skipped = v1::Skipped { lane: Some(lane.into()), first: first.0, next: next.0 };
     ResponsePart { response: ResponseKind::Skipped(skipped), credit: 0 }
@@ -177,7 +179,7 @@ pub(crate) struct BatchSplitter {
 /// The events of a batch that the reader does not receive.
 struct OmittedEvents {
     first: Offset,
-    /// One flag per event, starting at `first`. Empty if nothing is omitted.
+    /// Whether each event is omitted, starting at `first_offset`. Empty if none is.
     mask: Vec<bool>,
 }
 

@@ -41,7 +41,8 @@ pub(crate) struct LaneMerge {
     /// The first partition added by the last increase. `None` if no partitions were ever added.
     first_added: Option<u32>,
     families: BTreeMap<(RegionId, u32), Family>,
-    /// Later batches of an origin use the current partition count, so no lane of that origin waits for them.
+    /// For each origin, the HLC after which all batches use the current partition count, so that its lanes stop waiting
+    /// for each other.
     horizons: BTreeMap<Origin, Hlc>,
 }
 
@@ -90,7 +91,7 @@ impl LaneMerge {
         self.families.get(&self.family_key(lane))?.get(&lane).copied()
     }
 
-    /// Returns the number of lanes in a lane's family, or 0 if the lane is not merged.
+    /// Returns the size of the lane's family (the lanes that may share keys with it), or 0 if the lane is not merged.
     pub fn family_size(&self, lane: Lane) -> usize {
         self.families.get(&self.family_key(lane)).map_or(0, Family::len)
     }
@@ -174,7 +175,7 @@ impl LaneMerge {
         released
     }
 
-    /// Returns the held-back lane that is delivered next in `lane`'s family.
+    /// Returns the held-back lane that is delivered next among the lanes that may share keys with `lane`.
     pub fn first_held_back(&self, lane: Lane) -> Option<Lane> {
         let held_back =
             self.families.get(&self.family_key(lane))?.iter().filter(|(_, head)| head.is_held_back);

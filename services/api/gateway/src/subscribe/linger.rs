@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-/// Limits up to 100 readers to 20,000 wake-ups per second in total. Each wake-up costs several task switches and system
-/// calls.
+/// Pause added per reader of a stream. It caps up to 100 readers at 20,000 wake-ups per second in total, because
+/// wake-ups are expensive.
 const LINGER_PER_READER: Duration = Duration::from_micros(50);
 const MAX_LINGER: Duration = Duration::from_millis(5);
-/// The resolution of the timer.
+/// The shortest pause worth taking, which is the timer's resolution.
 const MIN_LINGER: Duration = Duration::from_millis(1);
 
 /// Returns the pause for each of `readers` readers, or `None` if there are too few to need one.

@@ -26,7 +26,7 @@ const BYTES_PER_KEY: u64 = 80;
 /// The smallest and largest single reservation. Reservations double, so that many readers of small streams use little
 /// memory.
 const RESERVATION_STEP_BYTES: (u64, u64) = (16 << 10, 1 << 20);
-/// Minimum time to index before a late event, since the next event is likely to be late too.
+/// Minimum period of already read events to index before a late event, because the next event is likely to be late too.
 const MIN_LOOKBACK: Duration = Duration::from_secs(10);
 
 /// When and where an event was stored. Greater means newer. Ordered by HLC, with ties broken by origin, partition and
@@ -49,7 +49,7 @@ impl EventPosition {
 /// Index of the newest known event of each key.
 #[derive(Debug)]
 pub(crate) struct NewestByKey {
-    /// Keyed by a 128-bit hash, which is long enough to stand in for the key.
+    /// The newest position of each event key, by the key's 128-bit hash, which is long enough to stand in for the key.
     newest: BTreeMap<u128, EventPosition>,
     /// Randomly seeded, so that a publisher cannot craft colliding keys.
     hashers: [RandomState; 2],

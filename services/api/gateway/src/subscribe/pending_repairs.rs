@@ -19,7 +19,7 @@ pub(crate) struct PendingRepairs(BTreeMap<Lane, Damage>);
 #[derive(Debug)]
 struct Damage {
     since: Instant,
-    /// `None` while a retry is in progress.
+    /// When to read the lane again. `None` while a retry is in progress.
     retry_at: Option<Instant>,
 }
 

@@ -69,7 +69,8 @@ pub(crate) struct ReadPlan {
     shards: BTreeMap<ShardId, ShardState>,
     /// Shards whose source has not confirmed yet that it serves them.
     unconfirmed: BTreeSet<ShardId>,
-    /// Queue of lanes that may have new events, without duplicates. All of their shards are served.
+    /// Queue of lanes that may have new events, without duplicates. A lane is queued only while its shard has a
+    /// confirmed source.
     due: VecDeque<Lane>,
     queued: BTreeSet<Lane>,
     /// Lanes whose current source has fewer events than an earlier source had.
@@ -158,7 +159,7 @@ impl ReadPlan {
         self.shards.values().filter_map(node).collect()
     }
 
-    /// Whether any shard has no source.
+    /// Whether any shard has no replica to read from.
     pub fn needs_source(&self) -> bool {
         self.unconfirmed.iter().any(|shard| self.source_of(*shard) == ReadSource::Unavailable)
     }
@@ -370,7 +371,7 @@ impl ReadPlan {
         end < *highest_end
     }
 
-    /// Whether all events were sent that the sources had at their last update.
+    /// Whether the reader has been sent every event that its source replicas last reported.
     pub fn has_caught_up(&self) -> bool {
         self.due.is_empty() && self.behind.is_empty() && self.unconfirmed.is_empty()
     }

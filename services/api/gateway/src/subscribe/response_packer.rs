@@ -21,7 +21,7 @@ pub(crate) type ResponseChunk = (Bytes, BytePermit);
 #[derive(Debug, Default)]
 pub(crate) struct ResponsePacker {
     buffer: Vec<u8>,
-    /// The permit of all batches that were not sent yet.
+    /// The memory permit for all batches that were not sent yet.
     permit: BytePermit,
     /// The part of `permit` that is released with the next chunk.
     packed_bytes: u64,
@@ -29,8 +29,8 @@ pub(crate) struct ResponsePacker {
     expected_bytes: usize,
     /// A skipped range that is not encoded yet, because it may still be extended.
     pending_skip: Option<v1::Skipped>,
-    /// The buffer offset and content size of the responses to share with other readers. `None` once any of them has
-    /// been taken.
+    /// The byte position in `buffer` and the content size of the responses to share with other readers. `None` once
+    /// part of them has been sent.
     share_start: Option<(usize, u64)>,
 }
 

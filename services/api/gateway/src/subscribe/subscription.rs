@@ -216,7 +216,7 @@ struct Subscription {
     row: Arc<StreamRow>,
     plan: ReadPlan,
     format: DeliveryFormat,
-    /// Keeps each key's order across lanes. `None` if the reader or `keys` does that.
+    /// Keeps each event key's order across lanes. `None` if the reader or `key_index` does that.
     merge: Option<MergeState>,
     /// Set if the reader wants only the latest event of each key.
     keys: Option<KeyIndex>,
@@ -233,7 +233,7 @@ struct Subscription {
     /// Lanes that are temporarily read from another region.
     gaps: BTreeMap<Lane, LocalGap>,
     holdings: Arc<HoldingsCache>,
-    /// The stalled transactions reported in the last mark.
+    /// The stalled transactions reported in the last mark (progress message) sent to the reader.
     stalled: Vec<v1::StalledTransaction>,
     /// Whether a caught-up mark was sent and no events have followed it.
     caught_up_sent: bool,
@@ -250,7 +250,7 @@ struct Subscription {
     last_sent_at: Instant,
     /// The permit for a large cursor.
     cursor_permit: BytePermit,
-    /// The subscription's position in the wait queue while it is over a quota.
+    /// The subscription's current wait while it is over a quota.
     quota_ticket: Option<Throttle>,
     _slot: SubscriberSlot,
 }
@@ -270,7 +270,7 @@ impl Subscription {
         self.update_sources();
     }
 
-    /// Chooses each shard's source.
+    /// Chooses the replica from which each shard is read.
     fn update_sources(&mut self) {
         for shard in self.plan.shards() {
             let holders = self.gateway.region().holders(shard);
@@ -440,8 +440,8 @@ impl Subscription {
         let shards = self.gateway.reads().shards_of_stream(row);
         let mut extents = self.gateway.reads().extents(self.stream, shards, None).await.unwrap_or_default();
         if self.keys.is_some() {
-            // Unevenly dropped lanes are read from offset 0, so the reader gets a gap. If the check fails, all lanes
-            // are.
+            // Start lanes that retention trimmed unevenly at offset 0, so that the reader gets a gap. If the check
+            // fails, start all lanes there.
             let uneven = Box::pin(unevenly_dropped_lanes(&self.gateway, row, &extents)).await;
             extents.retain(|extent| uneven.as_ref().is_ok_and(|lanes| !lanes.contains(&extent.lane)));
         }
@@ -592,7 +592,7 @@ impl Subscription {
                     self.drain_local_appends();
                 }
                 () = tokio::time::sleep_until(throttled_until.unwrap_or_else(Instant::now)), if throttled_until.is_some() => {}
-                // Takes priority over append notifications, which never stop on a busy stream.
+                // Reading takes priority over append notifications, which never stop on a busy stream.
                 () = std::future::ready(()), if can_read => {
                     self.quota_ticket = None;
                     let linger = linger_for(self.audience.reader_count());

@@ -9,7 +9,7 @@ use meridian_reads::lane_read::LaneBatch;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct TimeFilter(pub Option<Timestamp>);
 
-/// A batch that is sent, or consecutive ones that are skipped.
+/// A batch to send to the reader, or a run of consecutive batches to skip.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Selection {
     /// A batch to deliver, starting at the given offset.
@@ -40,7 +40,8 @@ impl TimeFilter {
         latest.is_none_or(|latest| self.matches(Timestamp(latest)))
     }
 
-    /// Selects among a lane's batches, each with its first new offset.
+    /// Decides which of a lane's batches are delivered and which are skipped. Each batch is paired with its first
+    /// unread offset.
     pub fn select(self, batches: Vec<(LaneBatch, Offset)>) -> Vec<Selection> {
         let mut selected = Vec::with_capacity(batches.len());
         for (batch, first) in batches {

@@ -40,8 +40,8 @@ pub(crate) async fn unevenly_dropped_lanes(
     Ok(with_older_survivors(gateway, row, extents, dropped).await?.into_keys().collect())
 }
 
-/// Records in the catalog the trim times that [`Self::unevenly_dropped_lanes`] needs. Must be called before the events
-/// are dropped.
+/// Records in the catalog the trim times that [`unevenly_dropped_lanes`] needs. Must be called before the events are
+/// dropped.
 pub async fn record_uneven_trim(gateway: &Gateway, row: &StreamRow, before: &Cursor) -> Result<(), ApiError> {
     let shards = gateway.reads().shards_of_stream(row);
     let mut extents =
@@ -64,7 +64,7 @@ pub async fn record_uneven_trim(gateway: &Gateway, row: &StreamRow, before: &Cur
     Ok(())
 }
 
-/// Keeps the entries of `dropped` for which a lane with the same keys holds an older event.
+/// Keeps the entries of `newest_dropped` for which a lane with the same keys still stores an older event.
 async fn with_older_survivors(
     gateway: &Gateway,
     row: &StreamRow,

@@ -18,7 +18,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Publishes that were in flight during a partition increase are stored within this time.
 const MAX_IN_FLIGHT_MS: u64 = 2000;
 
-/// The end of each lane.
+/// The end offset of each lane.
 type LaneEnds = BTreeMap<Lane, Offset>;
 
 /// Runs while a group with several members has not yet committed past a partition increase.
@@ -49,7 +49,8 @@ pub(super) async fn run_colocation_watch(
     }
 }
 
-/// Returns the increase to check, with the group's term and positions, or `None` if the task should exit.
+/// Returns the partition increase to check, with the group's term (its ownership generation) and cursor, or `None` if
+/// the task should exit.
 fn next_check(cell: &GroupCell) -> Option<(PartitionIncrease, u64, Cursor)> {
     let mut state = cell.lock()?;
     let group = state.group.as_mut()?;
@@ -117,7 +118,7 @@ async fn ends_at_origins(manager: &GroupManager, row: &StreamRow) -> LaneEnds {
     ends.collect()
 }
 
-/// Whether this region has the old partitions up to the ends that their origins first reported.
+/// Whether this region has mirrored the original partitions up to the end offsets that their origins first reported.
 fn is_mirrored(
     increase: PartitionIncrease,
     local_ends: &LaneEnds,
@@ -140,7 +141,7 @@ fn is_lag_past_increase(
     let added = lags.range(Partition(increase.old_count)..).map(|(_, lag)| lag.oldest_ms);
     let age_ms = added.fold(now.0.saturating_sub(increase.observed_at.0), u64::max);
     let Some(settled_ms) = age_ms.checked_sub(MAX_IN_FLIGHT_MS) else { return false };
-    // An age of 0 means that it could not be looked up.
+    // An `oldest_ms` of 0 means that the event's age could not be looked up.
     lags.range(..Partition(increase.old_count))
         .all(|(_, lag)| lag.events == 0 || (1..settled_ms).contains(&lag.oldest_ms))
 }

@@ -121,7 +121,7 @@ fn parse_metadata(metadata: &[v1::LaneNote]) -> Result<OffsetMetadata, ApiError>
     metadata.iter().map(entry).collect()
 }
 
-/// Checks that this metadata, plus that of the group's other lanes, fits in `MAX_METADATA_BYTES`.
+/// Checks that this offset metadata, plus that of the group's other lanes, fits in `MAX_GROUP_METADATA_BYTES`.
 fn check_metadata_size(group: &Group, metadata: &OffsetMetadata) -> Result<(), ApiError> {
     if metadata.is_empty() {
         return Ok(());

@@ -60,7 +60,7 @@ impl GroupCall<'_> {
             ActiveRegion::Local if region != home => {
                 let mut state = self.state()?;
                 if record.stored.deleted && state.group.is_none() {
-                    // A group created here must get a higher term than the deleted one.
+                    // A group created here must get a higher term (ownership generation) than the deleted group.
                     state.term = state.term.max(record.term());
                 } else if record.term() >= state.term {
                     tracing::info!(group = %self.id.name, %region, "another region has taken over the consumer group or queue");
@@ -107,7 +107,8 @@ impl GroupCall<'_> {
                     (state.group, state.active_region, state.regions_queried_at) =
                         (Some(group), ActiveRegion::Local, Instant::now());
                     state.queue_state = queue_state;
-                    // The group's own row comes last: the other rows are looked up where it is.
+                    // Write the group's own row last, because its other rows are looked up in whichever log has that
+                    // row.
                     self.coordinator.persist_queue(&self.id, &mut state);
                     self.persist_with_positions(&mut state);
                 }
@@ -116,8 +117,7 @@ impl GroupCall<'_> {
         Ok(())
     }
 
-    /// If this region is on standby for the sender, which has active members, restarts the takeover timeout and returns
-    /// `true`.
+    /// Restarts the takeover timeout if the request came from the group's active region. Returns whether it did.
     pub(super) fn renew_standby(&self, active_region_id: u32) -> Result<bool, ApiError> {
         let mut state = self.state()?;
         let ActiveRegion::Remote(region, _) = state.active_region else { return Ok(false) };
@@ -229,8 +229,8 @@ pub(super) fn apply_region_statuses(
     }
 }
 
-/// The start of the grace period before a takeover, if the active region's answer determines it. A killed worker is a member until its leases
-/// expire, so a queue's grace period counts from the last worker's request.
+/// Returns when the active region last had members, if its report shows that. For a queue, the time counts from the
+/// last worker request, because a killed worker stays a member until its leases expire.
 fn last_active_at(group: &v1::Group) -> Option<Instant> {
     if !group.members.is_empty() {
         return Some(Instant::now());
@@ -254,7 +254,7 @@ pub(super) fn find_active_region(
     })
 }
 
-/// Determines for each other region whether it agrees that the global group is active in `home`.
+/// Determines for each other region whether it agrees that the global group is active in `local_region`.
 pub(super) fn region_stances(statuses: &RegionStatuses, home: &str) -> BTreeMap<RegionId, RegionVote> {
     let to_stance = |(region, status): &(RegionId, Result<Option<RemoteGroupStatus>, RegionUnreachable>)| {
         let stance = match status {

@@ -13,7 +13,7 @@ use v1::ask_group_request::Ask;
 use super::GroupCall;
 use crate::runtime::coordinator::{ActiveRegion, QueueState};
 
-/// Number of earlier streams of the same name that are searched.
+/// Number of deleted streams of the same name that are searched for the group's settings.
 const MAX_PREDECESSORS: usize = 4;
 
 impl GroupCall<'_> {

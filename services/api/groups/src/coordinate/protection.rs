@@ -8,7 +8,7 @@ use super::super::protection::unprotect_hint;
 use super::{GroupCall, active_elsewhere_error};
 
 impl GroupCall<'_> {
-    /// Returns whether the setting changed.
+    /// Turns deletion protection on or off. Returns whether the setting changed.
     pub(super) async fn set_protection(&self, enabled: bool) -> Result<bool, ApiError> {
         let (changed, ticket) = {
             let mut state = self.state()?;

@@ -50,7 +50,7 @@ impl GroupCall<'_> {
         }
     }
 
-    /// Whether the queue was reset, or taken over by another region, since `term`.
+    /// Whether the queue was reset, or taken over by another region, since `term` (its ownership generation).
     fn is_superseded(&self, term: u64) -> Result<bool, ApiError> {
         let state = self.state()?;
         Ok(state.active_region != ActiveRegion::Local
@@ -65,7 +65,8 @@ impl GroupCall<'_> {
         Ok(is_global && poll.is_some_and(|(_, polled_at)| polled_at.elapsed() < MAX_GLOBAL_WAIT / 2))
     }
 
-    /// A worker needs no permission to publish dead letters, so it must not create a queue whose dead letters reach another team.
+    /// Rejects creating a queue implicitly if its default dead-letter stream would expose events to a principal that
+    /// cannot read them.
     fn check_default_dead_letters(&self) -> Result<(), ApiError> {
         let settings = resolve(v1::QueueSettings::default(), &self.stream, &self.id.name).map_err(invalid)?;
         let catalog = self.manager.catalog().state();
@@ -89,7 +90,7 @@ impl GroupCall<'_> {
             return self.queue_handle()?.settle(request).await;
         };
         if self.manager.group_status_in(region, &self.id).await.is_none() {
-            // The leases stay valid if this region takes over.
+            // Ask the worker to retry, because its leases stay valid if this region takes over.
             let message = format!(
                 "queue {} is active in region {}, which is unreachable: try again",
                 self.id.name,

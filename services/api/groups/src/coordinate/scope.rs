@@ -21,7 +21,7 @@ impl GroupCall<'_> {
         Ok(v1::UpdateGroupResponse { changed })
     }
 
-    /// Returns whether the scope changed. Asking for the scope that the group already has is not an error.
+    /// Sets the group's scope, and returns whether it changed. Requesting the current scope is not an error.
     async fn set_scope(&self, scope: v1::GroupScope) -> Result<bool, ApiError> {
         let is_global = {
             let state = self.state()?;

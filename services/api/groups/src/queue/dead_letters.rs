@@ -47,7 +47,7 @@ struct StoredDeadLetter {
 struct RedriveCall {
     id: Bytes,
     max_events: u32,
-    /// The first retained offset of each lane of the queue's stream.
+    /// The first retained offset of each lane of the stream that the queue reads.
     first_retained: BTreeMap<Lane, Offset>,
     /// Deadline for waiting on dead letters that the queue has not yet recorded as stored.
     confirm_deadline: Instant,
@@ -106,7 +106,7 @@ impl QueueHandle {
         }
         let (producer, sequence) = match (&retried_batch, last.filter(|last| last.stream == row.id)) {
             (Some(batch), _) => (batch.producer, batch.sequence),
-            // Lanes remember their producers permanently, so one producer id is reused.
+            // Reuse the previous producer id, because lanes remember every producer permanently.
             (None, Some(last)) => (last.producer, last.sequence.plus(last.letters.len() as u32)),
             (None, None) => (self.manager.gateway().producer_ids().next()?, Sequence::ZERO),
         };
@@ -171,7 +171,7 @@ impl QueueHandle {
         if let Some(row) = find() {
             return Ok(Some(row));
         }
-        // The stream may have been created through another node.
+        // Refresh the catalog, because the stream may have been created through another node.
         Box::pin(catalog.confirm_current()).await.map_err(|error| {
             ApiError::new(Reason::CatalogUnavailable, format!("cannot query the catalog: {error}"))
         })?;
@@ -436,7 +436,7 @@ fn decode_dead_letters(
     let mut letters = Vec::new();
     for batch in batches {
         let (base, next, stored_at) = (batch.base, batch.next(), Hlc(batch.hlc).time());
-        // Other producers may write to this stream too.
+        // Skip gaps and hidden transactional batches, which other producers to this stream can cause.
         if batch.events == 0 || batch.is_hidden() {
             letters.push((next, None));
             continue;

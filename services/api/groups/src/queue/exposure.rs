@@ -6,7 +6,7 @@ use meridian_types::{StreamName, TenantName};
 
 use crate::manager::GroupManager;
 
-/// See [`is_exposed`].
+/// Whether the dead-letter stream would expose the events of `row` to a principal that may not read them.
 pub(crate) fn exposes_dead_letters(manager: &GroupManager, row: &StreamRow, dead_letters: &str) -> bool {
     let state = manager.catalog().state();
     let tenant = state.tenant(row.tenant);

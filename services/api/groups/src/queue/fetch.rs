@@ -19,7 +19,7 @@ use meridian_reads::routed_read::read_in_region;
 /// Size of one read. A larger batch is returned whole.
 const READ_BYTES: usize = 128 * 1024;
 
-/// The result of fetching events. A requested event that no field accounts for no longer exists.
+/// The result of fetching events. A requested event that appears in none of the fields no longer exists.
 #[derive(Debug, Default)]
 pub(super) struct FetchedEvents {
     pub found: BTreeMap<EventPosition, EventContent>,

@@ -24,7 +24,7 @@ use crate::runtime::row_writer::WriteTicket;
 /// u64, all big-endian.
 const LEASE_BYTES: usize = 36;
 
-/// A handle to a queue, valid for one term.
+/// A handle to a queue, valid for one term: until the queue is reset, deleted or taken over by another region.
 #[derive(Clone)]
 pub struct QueueHandle {
     /// Acts as the node itself. Permissions were checked on the node that received the request.

@@ -77,6 +77,6 @@ pub(crate) async fn restore_queue(
             }
         }
     }
-    // This can be slow for a queue with a million events.
+    // Finish on a blocking thread, because this is slow for a queue with a million events.
     tokio::task::spawn_blocking(move || restorer.finish()).await.map_err(|_| manager.not_ready())
 }

@@ -11,7 +11,7 @@ use super::reader::run_reader;
 
 /// Maximum interval between checks of the queue's timers.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Consecutive failures to publish dead letters before a warning is logged. An election causes fewer.
+/// Consecutive failures to publish dead letters before a warning is logged. It is more than a leader election causes.
 const WARN_AFTER_FAILURES: u32 = 10;
 
 impl QueueHandle {

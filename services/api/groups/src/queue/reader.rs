@@ -17,7 +17,8 @@ use super::handle::QueueHandle;
 use crate::runtime::coordinator::QueueState;
 use meridian_gateway::subscribe::subscription::{DeliveryOrder, open_with_auto_credit};
 
-/// The reader stops after this long without a request. Longer than a worker may wait for an event.
+/// The reader stops after this long without a worker request. It exceeds the longest time that a worker may wait for an
+/// event.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The subscription is closed after the buffer has been full for this long, since it would eventually be disconnected
 /// as a slow consumer.
@@ -25,16 +26,18 @@ const BUFFER_FULL_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Flow-control credit of the subscription.
 const CREDIT_BYTES: u64 = 256 * 1024;
-/// A key-ordered queue needs the next events of all lanes at once, so they share the credit. Each gets at least this much.
+/// Minimum credit per lane for a key-ordered queue, whose lanes share the credit because it needs the next events of
+/// all of them.
 const MIN_MERGE_CREDIT_BYTES: u64 = 8 * 1024;
 
-/// The last two lookups of the lanes' ends. A lookup is not atomic, so it is complete only for events that an earlier one included.
+/// The last two lookups of the lanes' end offsets. A lookup is not atomic, so `latest` is complete only for events that
+/// `previous` included.
 struct KnownEnds {
     previous: Cursor,
     latest: Cursor,
 }
 
-/// Reads the stream into the queue until no worker has requested events for `IDLE_TIMEOUT`.
+/// Reads the stream into the queue until no worker has requested events for `READER_IDLE_TIMEOUT`.
 pub(super) async fn run_reader(queue: QueueHandle) {
     let mut ends =
         KnownEnds { previous: Cursor::start(queue.id.stream), latest: Cursor::start(queue.id.stream) };

@@ -57,7 +57,7 @@ struct LeaseGuard<'a> {
 impl Drop for LeaseGuard<'_> {
     fn drop(&mut self) {
         if !self.leases.is_empty() {
-            // On failure, another coordinator owns the leases.
+            // Ignore a failure, which means that another coordinator now owns the leases.
             let _ = self.queue.release_untried(std::mem::take(&mut self.leases), Duration::ZERO);
         }
     }
@@ -87,10 +87,11 @@ impl QueueHandle {
                     let (leased, next_at) = work.queue.lease_events(&lease_request, now);
                     (leased, next_at, work.has_caught_up, work.stalled.clone(), work.queue.is_isolating())
                 })?;
-            // Events may also have left the buffer to wait for their keys.
+            // Wake the reader even if nothing was leased, because events may have left the buffer to wait behind
+            // others with the same key.
             self.cell.prefetch_consumed.notify_one();
             if !leased.is_empty() {
-                // The next worker need not wait until this one has its events.
+                // Wake the next worker now, so that it need not wait for this delivery.
                 self.cell.event_available.notify_next();
                 let events = self.deliver(leased, ticket).await?;
                 if !events.is_empty() {

@@ -18,7 +18,7 @@ use crate::manager::GroupManager;
 
 /// Interval between checks for newly led shards.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Limits how long a shard without a majority can delay the others.
+/// Timeout for resuming one shard's queues, so that a shard without a majority cannot delay other shards.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Resumes the queues of each shard that this node starts to lead. Never returns.

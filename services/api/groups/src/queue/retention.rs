@@ -12,7 +12,7 @@ use meridian_reads::extents::Extent;
 
 impl GroupManager {
     /// Returns the first offset of each lane that any reachable region retains. Other regions are queried only for
-    /// lanes that start after `needed` here.
+    /// lanes that start after `needed_from` here.
     pub(super) async fn first_retained(&self, needed: &Cursor) -> Result<BTreeMap<Lane, Offset>, ApiError> {
         let extents = self.queue_extents(needed.stream).await?;
         let incomplete = extents
@@ -52,8 +52,8 @@ impl GroupManager {
         Ok(start)
     }
 
-    /// Moves a queue without workers past the transaction markers and aborted events that come next. Once they are dropped, they cannot be
-    /// told apart from lost events.
+    /// Moves a queue without workers past upcoming transaction markers and aborted events, because once retention drops
+    /// them they look like lost events.
     pub async fn skip_hidden_events(&self, coordinator: &Coordinator, id: &GroupId, cell: &GroupCell) {
         let unread = cell.lock().and_then(|state| {
             state.queue_state.as_ref().filter(|work| !work.is_reading).map(|work| work.queue.read_cursor())

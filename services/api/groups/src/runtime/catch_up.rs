@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use meridian_coordination::stored::GroupId;
 use parking_lot::Mutex;
 
-/// Samples older than this are discarded.
+/// Lag samples older than this are discarded.
 const SAMPLE_WINDOW: Duration = Duration::from_secs(300);
 /// Samples that are closer together than this do not give a useful rate.
 const MIN_SAMPLE_INTERVAL: Duration = Duration::from_secs(2);

@@ -30,7 +30,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The region whose members currently consume for a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ActiveRegion {
-    /// This region.
+    /// The group is active in this node's region.
     Local,
     /// Another region, and when it was last known to be active.
     Remote(RegionId, Instant),
@@ -73,14 +73,14 @@ pub struct GroupState {
     pub queue_state: Option<QueueState>,
     /// Members that have left, including while the group was active in another region.
     pub departed: DepartedMembers,
-    /// The highest term seen for this group.
+    /// The highest term (ownership generation) seen for this group.
     pub term: u64,
     pub active_region: ActiveRegion,
     /// When the rows mirrored from other regions were last checked.
     pub rows_compared_at: Instant,
     /// When the other regions were last asked where the group is active.
     pub regions_queried_at: Instant,
-    /// Ticket of the most recent change.
+    /// Identifies the group's most recent log write, so that callers can wait for its commit.
     pub ticket: WriteTicket,
     /// The stream's last known partition count.
     pub partitions: u32,
@@ -151,7 +151,7 @@ pub struct Coordinator {
     pub leader: ShardHandle,
     epoch: LeaderEpoch,
     pub writer: RowWriter,
-    /// Shared by all coordinators on this node.
+    /// The memory budget for groups and queues, shared by all coordinators on this node.
     pub memory: Arc<GroupMemory>,
     pub last_stored: Arc<LatestHlcs>,
     cells: Mutex<HashMap<GroupId, Arc<GroupCell>>>,
@@ -164,7 +164,7 @@ pub struct Coordinator {
 }
 
 impl Coordinator {
-    /// Returns the group's cell, creating an empty one if necessary.
+    /// Returns the group's in-memory state holder, creating an empty one if necessary.
     pub fn cell(&self, id: &GroupId) -> Arc<GroupCell> {
         self.cells.lock().entry(id.clone()).or_default().clone()
     }
@@ -179,7 +179,8 @@ impl Coordinator {
         if let Some(group) = &state.group {
             state.term = group.rank();
             let mut rows = vec![group.row(id)];
-            // Write them together: queue rows are ignored if their term differs from the group's.
+            // Write the group and queue rows together, because queue rows are ignored if their term (ownership
+            // generation) differs from the group's.
             rows.extend(state.queue_state.iter_mut().flat_map(|queue_state| queue_state.queue.take_rows(id)));
             state.ticket = self.writer.enqueue(rows);
             self.update_memory_usage(state);
@@ -336,8 +337,8 @@ async fn run_ticker(
         if coordinator.is_stale() || now.instant.saturating_duration_since(idle_since) > IDLE_TIMEOUT {
             let Some(by_shard) = by_shard.upgrade() else { return };
             let mut by_shard = by_shard.lock();
-            // This task and the map hold two references, and any more belong to a request. Two coordinators at once
-            // would lease the same events.
+            // Keep a coordinator that a request still references (beyond this task and the map), because two
+            // coordinators would lease the same events.
             let is_used = Arc::strong_count(&coordinator) > 2 || coordinator.has_loaded_state();
             if is_used && !coordinator.is_stale() {
                 continue;

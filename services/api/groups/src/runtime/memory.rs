@@ -74,7 +74,7 @@ impl GroupMemory {
     }
 }
 
-/// One user's part of the [`GroupMemory`], released on drop.
+/// A reserved part of the [`GroupMemory`] budget, released on drop.
 pub(crate) struct MemoryReservation {
     memory: Arc<GroupMemory>,
     bytes: u64,
@@ -91,8 +91,8 @@ impl MemoryReservation {
         self.memory.used.fetch_add(self.bytes.wrapping_sub(previous), Ordering::Relaxed);
     }
 
-    /// Whether this reservation may grow. A sole user always may, because a lowered limit would otherwise block it
-    /// permanently.
+    /// Whether this reservation may grow. The only reservation always may, because a lowered limit would otherwise
+    /// block it permanently.
     pub fn can_grow(&self) -> bool {
         !self.memory.is_full() || self.memory.used.load(Ordering::Relaxed) <= self.bytes
     }

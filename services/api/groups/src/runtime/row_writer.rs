@@ -45,7 +45,7 @@ enum CommitProgress {
 struct PendingRows {
     last_ticket: WriteTicket,
     backlog: RowBacklog,
-    /// Keys changed since the current rewrite began, or `None` if no rewrite is running.
+    /// Row keys changed since the current compaction rewrite began, or `None` if no rewrite is running.
     changed_keys: Option<BTreeSet<Bytes>>,
     /// Memory used by the rows that are being written.
     in_flight_bytes: usize,

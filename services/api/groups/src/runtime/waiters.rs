@@ -6,7 +6,7 @@ use tokio::sync::futures::Notified;
 /// The workers waiting on one queue.
 #[derive(Default)]
 pub struct Waiters {
-    /// Workers that accept any event. One is woken, and it wakes the next.
+    /// Workers that accept any event. Only one worker is woken, and it wakes the next.
     unfiltered: Notify,
     /// Workers that accept only some lanes. All are woken, because the first may not want the new event.
     lane_filtered: Notify,
@@ -30,7 +30,8 @@ impl Waiters {
         self.unfiltered.notify_one();
     }
 
-    /// Call this before checking the queue, so that no later notification is missed.
+    /// Returns a future for the next wake-up. Call this before checking the queue, so that no later notification is
+    /// missed.
     pub fn notified(&self, accepts_any_lane: bool) -> Notified<'_> {
         if accepts_any_lane { self.unfiltered.notified() } else { self.lane_filtered.notified() }
     }

@@ -24,7 +24,7 @@ use meridian_gateway::publish::batch::AckPolicy;
 const MAX_CONCURRENT_WRITES: usize = 256;
 const MARKER_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_BACKOFF: Duration = Duration::from_millis(200);
-/// Failed attempts before a warning is logged. An election causes fewer.
+/// Failed attempts to complete a transaction before a warning is logged. It is more than a leader election causes.
 const WARN_AFTER_ATTEMPTS: u32 = 25;
 
 impl GroupManager {
@@ -104,7 +104,8 @@ impl GroupManager {
         let queued =
             self.gateway().enqueue(self.gateway().check_marker(row, partition, marker, ack_policy)?).await?;
         match self.gateway().finish_publish(queued).await {
-            // The lane already has this epoch or a later one. Its open transaction must still be ended.
+            // The lane already has this producer epoch or a later one, so end its open transaction with a marker that
+            // does not fence.
             Err(error)
                 if marker.fences
                     && matches!(error.reason, Reason::ProducerFenced | Reason::OutOfSequence) =>

@@ -74,7 +74,8 @@ impl GroupManager {
         }
         match ticket {
             Some(ticket) => coordinator.writer.until_committed(ticket).await.map_err(not_persisted)?,
-            // The response reflects changes by other requests, and another node may have become the leader since.
+            // Even without a write, wait for earlier writes and confirm leadership, because the response may reflect
+            // uncommitted or stale state.
             None => {
                 coordinator
                     .writer

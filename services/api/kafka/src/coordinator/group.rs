@@ -45,7 +45,7 @@ const MAX_LISTED_HOSTS: usize = 5;
 /// another node takes over a group.
 const GENERATION_BASE_SECS: u64 = 1_735_689_600;
 
-/// State that the groups under one ID share.
+/// State shared by all groups that use the same Kafka group ID.
 #[derive(Default)]
 pub(super) struct Shared {
     /// Memory used by all groups of the node, in bytes.
@@ -71,7 +71,8 @@ impl Shared {
 /// A member's credentials, host and subscriptions, as needed for backend calls.
 #[derive(Clone)]
 pub(crate) struct MemberContext<C> {
-    /// On its behalf the group does what the member may do. Credentials are not stored, so a restored member has `None` until its next request.
+    /// The credentials with which the group calls the backend for this member. They are not stored, so a restored
+    /// member has `None` until its next request.
     pub caller: Option<C>,
     pub host: Arc<str>,
     /// Streams that the member reads.
@@ -141,11 +142,12 @@ impl Members {
 
 struct State<C> {
     members: Members,
-    /// Keyed by member id.
+    /// Each member's credentials and subscriptions, keyed by member id.
     contexts: BTreeMap<Arc<str>, MemberContext<C>>,
     /// The client that is waiting to become the first member, and the time of its last attempt.
     pending_join: Option<(Instant, MemberContext<C>)>,
-    /// When each claim was last made. It covers the time between a client's first request and its becoming a member.
+    /// When a joining client last reserved each claim (a principal, stream or protocol). This keeps the group for it
+    /// until it becomes a member.
     reserved: BTreeMap<Claim, Instant>,
     /// Proxy members that have joined, or are joining, a native group.
     proxies: BTreeMap<StreamId, Arc<ProxyMember>>,
@@ -288,7 +290,7 @@ impl<C: Caller> Group<C> {
         }
         let response = self.shared.unloaded.run_until_cancelled(response).await;
         if !is_heartbeat {
-            // The step that produced the answer may not have marked its change yet.
+            // Mark the group as changed here, because the step that produced the response may not have done so yet.
             self.shared.mark_changed();
         }
         // The sender is dropped if the listener has shut down.
@@ -319,7 +321,8 @@ impl<C: Caller> Group<C> {
         let id = heartbeat.member.clone();
         let stored = modern.members().get(&id).map(Member::to_stored);
         let response = modern.handle_heartbeat(heartbeat, Instant::now())?;
-        // A heartbeat changes other members only if it also changes its own.
+        // Comparing this member is enough, because a heartbeat changes other members only if it also changes its
+        // sender.
         if stored != modern.members().get(&id).map(Member::to_stored) {
             self.shared.mark_changed();
         }
@@ -368,8 +371,8 @@ impl<C: Caller> Group<C> {
         inspect(&self.state.lock().members)
     }
 
-    /// Returns whether the group has this member. If the member was restored and `caller` has its principal, the group acts through `caller`
-    /// from now on, and takes over the seats of the member's streams.
+    /// Returns whether the group has this member. If the member was restored and `caller` has its principal, the group
+    /// uses `caller` from now on to run the proxy members for its streams.
     pub(super) fn attach(self: &Arc<Self>, member: &str, caller: &C) -> bool {
         let mut state = self.state.lock();
         let Some(context) = state.contexts.get_mut(member) else { return false };
@@ -381,7 +384,7 @@ impl<C: Caller> Group<C> {
         true
     }
 
-    /// Whether a member, or a client that is joining, has one of these claims.
+    /// Whether a member or joining client has one of these claims (principals, streams or protocols).
     pub(super) fn has_any_claim(&self, claims: &Claims) -> bool {
         let mut state = self.state.lock();
         state.expire_reservations();
@@ -474,8 +477,8 @@ impl<C: Caller> Group<C> {
             if self.shared.taken.load(Ordering::Relaxed) >= MAX_GROUPS_BYTES && !state.members.contains(id) {
                 return Err(ResponseError::GroupMaxSizeReached);
             }
-            // Every region decides by the same stream. Otherwise each region could acquire some streams and wait for
-            // the rest.
+            // Every region checks the group's first stream, because otherwise each region could acquire some streams
+            // and wait for the rest.
             let Some((&stream, name)) = context.streams.first_key_value() else { return Ok(()) };
             if !state.members.is_empty() {
                 return Ok(());
@@ -519,7 +522,8 @@ impl<C: Caller> Group<C> {
     fn reconcile(self: &Arc<Self>, state: &mut State<C>) {
         let members = &state.members;
         state.contexts.retain(|id, _| members.contains(id));
-        // The member that connected two teams has left. Only the classic protocol lets one member assign the partitions of others.
+        // Split the group if the only member that linked two unrelated sets of clients has left. This matters only in
+        // the classic protocol, where one member assigns the partitions of others.
         if matches!(members, Members::Classic(_))
             && !are_connected(state.contexts.values().map(|context| &context.claims))
         {
@@ -620,7 +624,8 @@ async fn run_proxy<C: Caller>(group: Weak<Group<C>>, proxy: Arc<ProxyMember>) {
                 tokio::time::sleep(MIN_HEARTBEAT_INTERVAL).await;
             }
             Err(error) if error.reason == Reason::GroupMemberFenced => {
-                // An unwanted seat may have gone to another group under this ID, on this node.
+                // Unload only if the stream is still subscribed. Otherwise another local group with this ID may have
+                // replaced the proxy member.
                 if live_group.state.lock().is_subscribed(proxy.stream) {
                     tracing::debug!(group = %live_group.name.name, "another node now coordinates this Kafka consumer group");
                     return live_group.shared.unloaded.cancel();

@@ -22,15 +22,15 @@ use crate::error_codes;
 /// A group without members is dropped from memory after this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The groups under one ID.
+/// The groups that use one Kafka group ID.
 pub(crate) struct Membership<C: Caller> {
     name: GroupName,
     shared: Arc<Shared>,
-    /// Oldest first. There are several if unrelated teams use the ID: see [`Claims`].
+    /// The groups, oldest first. There are several if unrelated clients use the same group ID: see [`Claims`].
     groups: Mutex<Vec<Arc<Group<C>>>>,
     /// The version of the stored row, once it is loaded. Locked during a write, so that concurrent changes share the next write.
     version: OnceCell<tokio::sync::Mutex<u64>>,
-    /// The highest [`Shared::revision`] that is stored.
+    /// The highest revision of the groups' shared state that has been saved to the log.
     saved_revision: AtomicU64,
     /// The client of the latest request. Changes without a request, such as a session timeout, are saved on its behalf.
     last_caller: Mutex<C>,
@@ -86,7 +86,7 @@ impl<C: Caller> Membership<C> {
     async fn write(&self, caller: &C, expected_version: u64) -> Result<u64, ResponseError> {
         let revision = self.shared.revision.load(Ordering::SeqCst);
         let groups = self.groups.lock().iter().filter_map(|group| group.to_stored()).collect();
-        // An outdated row must not stay, so an oversized membership deletes it.
+        // A membership that is too large to store deletes the stored row, which would otherwise be outdated.
         let membership = versioned(groups).unwrap_or_else(|| {
             if expected_version != 0 {
                 tracing::warn!(group = %self.name.name, limit_bytes = MAX_ROW_BYTES, "a Kafka consumer group is too large to store: its members will rejoin after a coordinator failover");

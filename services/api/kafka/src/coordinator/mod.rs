@@ -1,8 +1,9 @@
-//! The groups of Kafka's clients that this node coordinates. The state machines are in `meridian_coordination::kafka`. The bus stores
-//! membership and positions, and decides which node coordinates a group.
+//! Hosts the Kafka consumer groups that this node coordinates. The state machines are in
+//! `meridian_coordination::kafka`. The backend stores membership and positions, and decides which node coordinates a
+//! group.
 //!
-//! Flows in: what members ask. Flows out: answers, and signs of life to the bus on behalf of all members. Must never ask the bus for anything on
-//! behalf of somebody who is not here.
+//! This module answers members' requests and sends heartbeats to the backend for them. It never calls the backend on
+//! behalf of a client that is not present.
 
 pub(crate) mod group;
 pub(crate) mod membership;
@@ -30,7 +31,8 @@ use share::budget::MemoryBudget;
 
 /// Memory limit for all groups on a node. Beyond it, new joins are rejected.
 const MAX_GROUPS_BYTES: usize = 64 << 20;
-/// Share groups, whose events also count, get no more memory beyond this, so that some remains for other groups.
+/// Memory limit for share groups, including their events. It is below the overall limit, so that some memory remains
+/// for consumer groups.
 const MAX_SHARE_GROUPS_BYTES: usize = MAX_GROUPS_BYTES / 4 * 3;
 /// How often a loaded group ID is checked for a new coordinator and for unsaved changes.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
@@ -83,7 +85,8 @@ impl<C: Caller> Default for GroupRegistry<C> {
 }
 
 impl<C: Caller> GroupRegistry<C> {
-    /// Loads the members under an ID, unless they are in memory. The other methods see only loaded groups.
+    /// Loads the stored members of a group ID, unless they are in memory already. The other methods see only loaded
+    /// groups.
     ///
     /// # Errors
     /// NOT_COORDINATOR if the log is unavailable.
@@ -133,7 +136,7 @@ impl<C: Caller> GroupRegistry<C> {
         own.flat_map(|(_, membership)| membership.groups()).collect()
     }
 
-    /// Drops an ID from memory if it has no groups and no request uses it.
+    /// Drops a group ID from memory if it has no groups and no request uses it.
     fn remove_unused(&self, name: &GroupName) {
         let mut by_name = self.by_name.lock();
         if by_name.get(name).is_some_and(|known| Arc::strong_count(known) == 1 && known.groups().is_empty()) {

@@ -16,7 +16,7 @@ use crate::backend::{Caller, StreamNames, ViewKey};
 use crate::topic::names;
 use crate::topic::pattern::{Pattern, PatternError};
 
-/// Limits the cost of a heartbeat, which checks every matched topic.
+/// Maximum number of topics that a pattern may match, because each heartbeat checks every matched topic.
 const MAX_MATCHED_TOPICS: usize = 10_000;
 /// A cached result is used for this long even if the metadata has changed.
 const MAX_STALENESS: Duration = Duration::from_secs(2);
@@ -24,7 +24,7 @@ const MAX_STALENESS: Duration = Duration::from_secs(2);
 const CACHE_TTL: Duration = Duration::from_secs(60);
 const MAX_CACHE_BYTES: usize = 16 << 20;
 
-/// The client's visibility key and the pattern.
+/// The client's principal and the subscription pattern.
 type CacheKey = (String, Arc<str>);
 
 /// Cache of the topics that match each subscription pattern.
@@ -81,7 +81,8 @@ impl PatternCache {
         };
         let (names, _guard) = tokio::task::spawn_blocking(scan).await.map_err(|_| PatternError::TooLarge)?;
         let matched = PatternMatch { pattern: key.1.clone(), revision, topic_names: names? };
-        // A caller whose key has just expired sees no topics. Do not cache that for other callers with the same name.
+        // A caller whose API key has just expired sees no topics, so do not cache its result for other callers with
+        // the same principal.
         if caller.check_credentials().is_ok() {
             self.insert(key, matched.clone());
         }

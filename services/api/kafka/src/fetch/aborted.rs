@@ -46,8 +46,8 @@ mod tests {
 
     use super::*;
 
-    /// Feeds in one producer's batches: `a`borted or `c`ommitted events, and markers `A` and `C`. Returns the first
-    /// offsets of the listed transactions and the number of batches accepted.
+    /// Admits one producer's batches, one per character: `a` aborted events, `c` committed events, `A` abort marker,
+    /// `C` commit marker. Returns the first offsets of the listed transactions and the number of batches accepted.
     fn build_response(batches: &str) -> (Vec<i64>, usize) {
         let (mut aborted, producer, epoch) =
             (AbortedList::default(), meridian_types::ProducerId(7), ProducerEpoch(0));

@@ -23,11 +23,11 @@ pub(crate) type MemoryPermits = Vec<Box<dyn Any + Send + Sync>>;
 /// The partitions of a fetch response, in the order in which they are served.
 pub(crate) struct FetchCollector {
     parts: Vec<Result<PartitionRead, ResponseError>>,
-    /// Index of each partition in the last read, and whether batches were requested for it.
+    /// For each read in progress: the index into `partitions`, and whether the read requests batches or only offsets.
     in_flight: Vec<(usize, bool)>,
     budget: ByteBudget,
     permits: MemoryPermits,
-    /// Lanes whose requested offset is not available, and the next offset that is.
+    /// Lanes whose requested offset is missing, each with its next available offset.
     gaps: Vec<(Lane, Offset)>,
 }
 
@@ -45,13 +45,13 @@ pub(crate) struct PartitionRead {
     start: Offset,
     end: Offset,
     stable: Offset,
-    /// Set for `read_committed` clients.
+    /// Aborted transactions to list in the response. `None` unless the client uses `read_committed`.
     aborted: Option<AbortedList>,
     /// Stalled or skipped transactions that the reads reported.
     transactions: Vec<(State, Offset)>,
-    /// No more of this partition fits in the response.
+    /// Whether the response has no space for more batches of this partition.
     is_full: bool,
-    /// More data exists, but the last read returned none.
+    /// Whether the last read returned no batches although the partition has more data.
     is_stuck: bool,
     /// Whether the requested offset has been checked against the end of the partition.
     is_checked: bool,
@@ -90,7 +90,7 @@ impl ByteBudget {
 }
 
 impl PartitionRead {
-    /// Starts reading up to `bytes` of a lane at `from`.
+    /// Starts reading up to `bytes` of a lane at the client's fetch offset.
     pub fn new(topic: Topic, lane: Lane, from: Offset, bytes: usize) -> Self {
         let (is_full, is_stuck, is_checked) = (false, false, false);
         let (batches, budget) = (Vec::new(), ByteBudget::new(bytes));
@@ -138,7 +138,7 @@ impl PartitionRead {
             return Err(ResponseError::OffsetOutOfRange);
         }
         (self.start, self.end, self.stable) = (start, end, stable);
-        // A stall concerns only the last read, and only a client that has nothing else to get from this partition.
+        // Report a stalled transaction only if the latest read found it and this partition has no batches to return.
         self.transactions.retain(|(state, _)| *state == State::Skipped);
         let applies = |(state, _): &(State, Offset)| *state != State::Stalled || self.batches.is_empty();
         let transactions: Vec<_> = transactions.into_iter().filter(applies).collect();
@@ -208,7 +208,7 @@ fn fetch_error(error: &ApiError) -> ResponseError {
 }
 
 impl FetchCollector {
-    /// Creates a collector that reads up to `bytes` in total from `parts`.
+    /// Creates a collector that reads up to `bytes` in total from the given partitions.
     pub fn new(parts: Vec<Result<PartitionRead, ResponseError>>, bytes: usize) -> Self {
         Self {
             parts,
@@ -236,7 +236,8 @@ impl FetchCollector {
         let mut remaining = self.budget.remaining;
         let (mut in_flight, mut requests) = (Vec::new(), Vec::new());
         for (index, part) in self.open_parts().filter(|(_, part)| !has_more || part.has_more()) {
-            // Partitions with no budget left are only probed. Those that have data are read next.
+            // Once the byte budget is spent, a read of 0 bytes only fetches the partition's offsets. Partitions found
+            // to have data are read next.
             let bytes = part.budget.remaining.min(remaining);
             remaining -= bytes;
             in_flight.push((index, bytes > 0));
@@ -317,8 +318,8 @@ impl FetchCollector {
         self.open_parts().map(|(_, part)| part.read_request(part.budget.remaining)).collect()
     }
 
-    /// Returns each requested offset beyond the end of a locally written lane, once. A mirror may only be lagging, so a
-    /// fetch beyond its end waits instead.
+    /// Returns the fetch offsets that lie beyond the end of a locally written lane, each only once. Mirrors are
+    /// skipped, because they may just be lagging.
     pub fn offsets_past_end(&mut self) -> Vec<OffsetPastEnd> {
         let parts = self.parts.iter_mut().enumerate();
         let ahead = parts.filter_map(|(index, part)| {
@@ -365,7 +366,7 @@ mod tests {
     use super::*;
     use crate::fake::{self, FakeBackend};
 
-    /// Creates a collector with one partition per start offset in `from`.
+    /// Creates a collector with one partition per start offset.
     fn new_collector(from: &[u64], partition_bytes: usize, total_bytes: usize) -> FetchCollector {
         let topic = Topic::local(FakeBackend::default().stream("orders", 4)).unwrap();
         let read = |(partition, from): (i32, &u64)| {
@@ -452,7 +453,7 @@ mod tests {
         collector.add_results(vec![read_result(7..9, 9)]);
         assert!(!collector.has_enough(1 << 19) && !collector.has_more() && !collector.is_done());
         assert_eq!(planned_reads(&mut collector), [(0, 9, true)]);
-        // A later error is left for the next fetch.
+        // An error after some batches were read is reported by the next fetch, not this one.
         collector.add_results(vec![Err(ApiError::new(Reason::NotLeader, ""))]);
         assert!(collector.is_done());
         assert_eq!(batch_counts(collector), [2]);

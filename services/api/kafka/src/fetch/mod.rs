@@ -28,7 +28,8 @@ use crate::topic::{find, internal};
 
 /// Delay before retrying data that exists but could not be read.
 const READ_RETRY_BACKOFF: Duration = Duration::from_millis(50);
-/// Older clients get no notices about transactions: kafkajs, which stops at version 11, ends the whole consumer at that error.
+/// First Fetch version that is told of stalled or skipped transactions. kafkajs (at most version 11) would stop its
+/// consumer on that error.
 const TRANSACTION_NOTICES_FROM_VERSION: i16 = 12;
 
 /// Handles Fetch.
@@ -58,7 +59,7 @@ async fn handle_fetch<C: Caller>(
         Ok(pending) => pending,
         Err(error) => return (FetchResponse::default().with_error_code(error.code()), MemoryPermits::new()),
     };
-    // A response above the egress limit would be followed by a long throttle.
+    // Cap the response at the client's egress limit, because a larger one would be followed by a long throttle.
     let allowed = caller.egress_limit().and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
     let mut collector =
         FetchCollector::new(resolve_partitions(caller, &pending.fetches), options.max_bytes.min(allowed));
@@ -107,7 +108,7 @@ fn resolve_partitions<C: Caller>(
     partitions.iter().map(resolve).collect()
 }
 
-/// Looks a topic up on this node only. The client got it from its metadata, so other nodes are not queried.
+/// Looks a topic up in this node's cache only, because the client already found the topic in its metadata.
 fn resolve_topic<C: Caller>(caller: &C, topic_ref: &TopicRef) -> Result<Topic, ResponseError> {
     match topic_ref {
         TopicRef::Name(name) => names::resolve(name, |stream| caller.cached_stream(stream))
@@ -125,7 +126,7 @@ fn resolve_partition(
     if params.leader_epoch > topic.epoch() {
         return Err(ResponseError::UnknownLeaderEpoch);
     }
-    // The client then checks that its offset is valid in the lane that now backs the topic.
+    // FENCED_LEADER_EPOCH makes the client check that its offset is valid in the lane that now backs the topic.
     if (0..topic.epoch()).contains(&params.leader_epoch) {
         return Err(ResponseError::FencedLeaderEpoch);
     }
@@ -176,9 +177,10 @@ async fn collect_batches<C: Caller>(
     }
 }
 
-/// Rejects offsets that this region has not written yet. A read may see an older end offset than the client saw on
-/// another node, so the extents are checked first: a wrongly rejected client resets its offset, and rereads or skips
-/// events.
+/// Rejects fetch offsets that this region has not written yet.
+///
+/// This node's end offset may be stale, so each lane's current end is queried first. A wrongly rejected client would
+/// reset its offset, and reread or skip events.
 async fn reject_offsets_past_end<C: Caller>(caller: &C, collector: &mut FetchCollector) {
     for ahead in collector.offsets_past_end() {
         let extents = caller.extents(ahead.topic.stream(), None).await;

@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 use crate::fetch_sessions::{FetchParams, PartitionKey, SessionRequest, TopicRef};
 
-/// Limits memory use, because a response is buffered until it has been sent.
+/// Maximum size of a fetch response. It bounds memory use, because a response is buffered until sent.
 const MAX_RESPONSE_BYTES: usize = 16 * 1024 * 1024;
 /// Limits how long a waiting fetch holds the memory of the batches that it has read.
 const MAX_WAIT: Duration = Duration::from_secs(30);

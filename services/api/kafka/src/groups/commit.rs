@@ -114,7 +114,8 @@ impl<'a> ResolvedCommit<'a> {
                 });
             }
         }
-        // Without a member, the stored seat of a group that is not loaded rejects the commit.
+        // Load the group only for a member's commit. A commit without a member id is rejected anyway if an unloaded
+        // group still has a stored proxy member.
         if !request.member_id.is_empty() {
             session.groups().load(session.caller(), &name).await?;
         }
@@ -188,7 +189,7 @@ async fn commit_all<C: Caller>(
     for (positions, result) in streams.iter().zip(run_concurrently(result).await) {
         let lanes = positions.lanes.keys().copied();
         match result {
-            // These partitions belong to native members or to the next coordinator.
+            // The lost partitions are owned by native members, or by the group's next coordinator.
             Ok(lost) => errors.extend(
                 lanes
                     .filter(|lane| lost.contains(&lane.partition.0))
@@ -238,7 +239,7 @@ pub(super) async fn commit_stream<C: Caller>(
             return Ok(BTreeSet::new());
         }
         if group.is_some_and(Group::is_unloaded) || name.has_moved(caller) {
-            // The member still has its partitions at the new coordinator.
+            // Return a retriable error, because the member keeps its partitions at the new coordinator.
             return Err(ApiError::new(Reason::NotLeader, "another node now coordinates the group"));
         }
         lost = response.lost.into_iter().collect();

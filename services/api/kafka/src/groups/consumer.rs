@@ -241,7 +241,7 @@ async fn describe<C: Caller>(session: &Session<C>, id: &str) -> Result<Described
             combined
         },
     );
-    // Clients fall back to DescribeGroups, which describes a classic group or rejects the request.
+    // GROUP_ID_NOT_FOUND makes clients fall back to DescribeGroups, which handles classic groups.
     merged.ok_or(ResponseError::GroupIdNotFound)
 }
 

@@ -55,8 +55,8 @@ async fn delete<C: Caller>(session: &Session<C>, id: &str) -> Result<(), Respons
     if listed.is_empty() {
         return Err(ResponseError::GroupIdNotFound);
     }
-    // A protected group must not be partly deleted. The backend checks the first stream itself, before anything is
-    // deleted.
+    // Check deletion protection up front, so that a group is never partly deleted. The first stream is skipped,
+    // because its delete call checks it.
     for group in listed.iter().skip(1) {
         let details = get_any(caller, stream_name(group), &name.name).await.map_err(group_error)?;
         if details.is_some_and(|details| details.deletion_protection) {

@@ -42,7 +42,7 @@ struct TopicOffsets {
 /// A group's committed offset in one partition.
 struct PartitionOffset {
     partition: i32,
-    /// -1 if nothing was committed.
+    /// The committed offset, or -1 if nothing was committed.
     offset: i64,
     epoch: i32,
     metadata: StrBytes,
@@ -61,8 +61,8 @@ impl PartitionOffset {
 
     fn from_committed(topic: &Topic, partition: i32, entry: &v1::CommittedLane) -> Self {
         let CommittedOffset { offset, epoch, metadata } = notes::decode(entry.next, &entry.note);
-        // A client that gets an epoch asks where that epoch ends. A group that has moved here may be ahead of this
-        // region's mirror; its members must wait for the rest, but would assume that the log was truncated.
+        // Omit the leader epoch for a mirror. A client would use it to validate its offset, and if a failed-over group
+        // is ahead of this mirror, it would assume that the log was truncated instead of waiting.
         let epoch = if topic.is_local() { epoch } else { NO_EPOCH };
         Self { partition, offset, epoch, metadata: str_bytes(metadata), error: 0 }
     }
@@ -228,9 +228,11 @@ async fn fetch<C: Caller>(
     Ok(offsets.collect())
 }
 
-/// A group's resume offsets in the lanes of a stream. For omitted lanes, the client applies its `auto.offset.reset`.
+/// Returns a group's resume offset in each lane of a stream. For omitted lanes, the client applies its
+/// `auto.offset.reset`.
 ///
-/// A global group has a position in every lane. A lane may have been empty until a failover, and `latest` would skip what it has received since.
+/// A global group gets an offset for every lane, because `latest` would skip the events of a lane that was empty until
+/// a failover.
 async fn resume_offsets<C: Caller>(
     caller: &C,
     stream: &Arc<StreamView>,
@@ -253,7 +255,8 @@ async fn resume_offsets<C: Caller>(
     }
     let is_uncommitted = |position: &v1::CommittedLane| position.committed_ms == 0;
     if lanes.values().any(is_uncommitted) {
-        // An offset that retention has dropped is out of range, which also leads to `auto.offset.reset`.
+        // Raise uncommitted positions to the lane's start, because an offset that retention has deleted would also
+        // trigger `auto.offset.reset`.
         for extent in caller.extents(stream, None).await? {
             if let Some(position) = lanes.get_mut(&extent.lane).filter(|position| is_uncommitted(position)) {
                 position.next = position.next.max(extent.start.0);

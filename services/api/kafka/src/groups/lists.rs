@@ -71,7 +71,7 @@ async fn collect_listings<C: Caller>(
     let caller = session.caller();
     let group_error = |error| error_codes::group_error(&error);
     let (local_node, tenant) = (caller.cluster_info().local_node, caller.tenant().map_err(group_error)?);
-    // Otherwise the backend would still count the proxy of a group whose last member has just left.
+    // Wait for proxy members to leave, so that a group whose last Kafka member has just left is listed as empty.
     for group in session.groups().in_tenant(&tenant) {
         group.wait_for_released_proxies().await;
     }

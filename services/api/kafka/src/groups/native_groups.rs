@@ -23,10 +23,10 @@ pub(super) async fn list<C: Caller>(caller: &C, name: &str) -> Result<Vec<v1::Gr
     Ok(list_all(caller, name).await?.0)
 }
 
-/// Like [`list`], but for work queues.
+/// Lists the work queues that the client may see. A non-empty `name` filters by queue name.
 ///
 /// # Errors
-/// See [`list`].
+/// The backend cannot list all groups at the moment.
 pub(super) async fn list_queues<C: Caller>(
     caller: &C,
     name: &str,
@@ -34,10 +34,10 @@ pub(super) async fn list_queues<C: Caller>(
     Ok(list_all(caller, name).await?.1)
 }
 
-/// Returns the results of [`list`] and [`list_queues`] from a single listing.
+/// Lists the consumer groups and the work queues that the client may see, in that order.
 ///
 /// # Errors
-/// See [`list`].
+/// The backend cannot list all groups at the moment.
 pub(super) async fn list_all<C: Caller>(
     caller: &C,
     name: &str,
@@ -125,7 +125,8 @@ pub(super) fn committed(group: Option<v1::Group>) -> BTreeMap<Lane, v1::Committe
     lanes.filter_map(|committed| Some((Lane::try_from(committed.lane.as_ref()?).ok()?, committed))).collect()
 }
 
-/// The committed positions, and for other lanes the start that was chosen when the group was created or reset.
+/// Returns the offset at which a group resumes in each lane: the committed offset, or else the start chosen when the
+/// group was created or reset.
 pub(super) fn positions(group: Option<v1::Group>) -> BTreeMap<Lane, v1::CommittedLane> {
     let cursor = group.as_ref().and_then(|group| Cursor::from_bytes(&group.cursor).ok());
     let mut lanes = committed(group);

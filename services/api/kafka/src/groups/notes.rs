@@ -48,7 +48,7 @@ pub(super) fn is_storable(committed: CommittedOffset<'_>) -> bool {
         && (decoded.offset, decoded.metadata) == (committed.offset, committed.metadata)
 }
 
-/// The inverse of [`encode`].
+/// Rebuilds a Kafka committed offset, leader epoch and metadata from a native position and its note.
 pub(super) fn decode(next: u64, note: &str) -> CommittedOffset<'_> {
     let (epoch, note) = parse_prefix::<i32>(note, EPOCH_DELIMITER).unwrap_or((NO_EPOCH, note));
     let negative = parse_prefix::<i64>(note, OFFSET_DELIMITER).filter(|(offset, _)| next == 0 && *offset < 0);

@@ -22,7 +22,7 @@ pub(super) const CONSUME: &str = "consume";
 pub(super) const VIEW: &str = "view";
 /// Maximum number of streams tried in one permission check.
 const MAX_CHECKED_STREAMS: usize = 100;
-/// The stream that an audit record names when the client has named none and sees none.
+/// Stream name used in a denial's audit record when the client named no stream and can see none.
 const PLACEHOLDER_STREAM: &str = "__consumer_offsets";
 
 async fn is_allowed<C: Caller>(caller: &C, permission: &str, resource: String) -> Result<bool, ApiError> {
@@ -36,8 +36,8 @@ fn resource(group: &GroupName, stream: &str) -> String {
     format!("{}/{stream}@{}", group.tenant, group.name)
 }
 
-/// Records a denial in the audit log. CheckAccess is not audited, so this makes the call that the client was denied.
-/// Neither call changes anything if the permission has been granted meanwhile.
+/// Records a denial in the audit log by making a backend call that needs the permission, because CheckAccess is not
+/// audited. The call is harmless if the permission has been granted meanwhile.
 async fn audit_denial<C: Caller>(caller: &C, permission: &str, group: &GroupName, stream: &str) {
     if permission == VIEW {
         let _ = get(caller, stream, &group.name).await;
@@ -100,7 +100,8 @@ async fn require_permission<C: Caller>(
     Err(ResponseError::GroupAuthorizationFailed)
 }
 
-/// Returns the active groups with this id on which the client has a permission. The others belong to other teams.
+/// Returns the active groups with this id on which the client has the permission. Several teams can use the same group
+/// id on different streams.
 ///
 /// # Errors
 /// The backend is temporarily unavailable.

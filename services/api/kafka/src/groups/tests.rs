@@ -145,7 +145,7 @@ impl Fixture {
         (joined.member_id.to_string(), joined.generation_id)
     }
 
-    /// Commits `next` to partitions 0 and 9, and returns their error codes.
+    /// Commits `next_offset` to partitions 0 and 9, and returns their error codes.
     async fn commit(&self, member: &str, generation: i32, next: i64) -> Vec<i16> {
         let partition = |partition| {
             OffsetCommitRequestPartition::default()

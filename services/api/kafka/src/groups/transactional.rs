@@ -41,7 +41,8 @@ pub(crate) async fn txn_offset_commit<C: Caller>(
     // Producers before version 3, and those that are given only the group id, do not identify a member.
     let has_member = request.generation_id >= 0 || !request.member_id.is_empty();
     let validated = match resolved.validate(session, has_member).await {
-        // The generation is valid, and the next owner of the partitions waits until the transaction has ended.
+        // Accept the commit during a rebalance, because the generation is valid and the partitions' next owner waits
+        // for the transaction to end.
         Err(ResponseError::RebalanceInProgress) => resolved.validate(session, false).await,
         validated => validated,
     };
@@ -75,8 +76,8 @@ pub(crate) async fn txn_offset_commit<C: Caller>(
     TxnOffsetCommitResponse::default().with_topics(topics.collect())
 }
 
-/// Rejects offsets that the backend would not store, while the transaction can still be aborted. Its events must not be
-/// committed without them.
+/// Rejects offsets for a group that is active in another region or is a work queue. Failing now lets the transaction
+/// abort, instead of committing its events without the offsets.
 async fn check_group_is_local<C: Caller>(
     caller: &C,
     group: Option<&Group<C>>,

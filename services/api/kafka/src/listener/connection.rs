@@ -88,7 +88,7 @@ async fn serve_requests<B: Backend, R: AsyncRead + Unpin + Send>(
                 Ok(Some(response)) => outbox.push(response),
                 Ok(None) => {}
                 Err(error) => {
-                    // The client would mistake later responses for the missing one.
+                    // Drop the later requests, because the client would mistake their responses for the missing one.
                     in_flight.clear();
                     break Err(error.into());
                 }

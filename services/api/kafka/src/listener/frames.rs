@@ -16,7 +16,7 @@ use crate::backend::{Backend, Caller as _, Direction};
 
 /// Kafka's default request size limit.
 const MAX_PRODUCE_BYTES: usize = 100 * 1024 * 1024;
-/// Lower than for Produce, because lists of names expand when decoded.
+/// Size limit of requests other than Produce. It is lower because lists of names expand when decoded.
 const MAX_OTHER_REQUEST_BYTES: usize = 4 * 1024 * 1024;
 /// Request size limit before the client has authenticated.
 const MAX_UNAUTHENTICATED_BYTES: usize = 64 * 1024;
@@ -29,7 +29,7 @@ const READ_TIMEOUT_PER_MIB: Duration = Duration::from_secs(1);
 /// How long to keep reading after the node closes a connection. Otherwise a client that is still sending would get a
 /// reset and lose the last response.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Large enough for most requests.
+/// Minimum buffer space reserved for each socket read, enough for most requests.
 const READ_BUFFER_BYTES: usize = 8 * 1024;
 /// Size of the length prefix of each request.
 const PREFIX_BYTES: usize = 4;

@@ -77,7 +77,7 @@ impl Handshake {
     }
 }
 
-/// RFC 4616: `[authzid] NUL authcid NUL passwd`.
+/// Extracts the password from a PLAIN token (RFC 4616): `[authzid] NUL authcid NUL passwd`.
 fn parse_plain(token: &str) -> Result<String, &'static str> {
     let password =
         token.splitn(3, '\0').nth(2).ok_or("invalid PLAIN token: expected a username and a password")?;
@@ -87,7 +87,8 @@ fn parse_plain(token: &str) -> Result<String, &'static str> {
     Ok(password.to_owned())
 }
 
-/// RFC 7628: `n,,^A auth=Bearer <token> ^A … ^A ^A`, without the spaces around ^A.
+/// Extracts the bearer token from an OAUTHBEARER message (RFC 7628): `n,,^A auth=Bearer <token> ^A … ^A ^A`, without
+/// the spaces around ^A.
 fn parse_bearer(token: &str) -> Result<String, &'static str> {
     let credentials = token.split('\x01').find_map(|pair| pair.strip_prefix("auth="));
     let (scheme, key) = credentials

@@ -43,7 +43,7 @@ impl Challenge {
             }
             _ => return Err(MALFORMED),
         }
-        // Extensions may follow.
+        // Read only the user and nonce attributes, and ignore any extensions after them.
         let mut attributes = client_first.split(',');
         let mut next = |name| attributes.next()?.strip_prefix(name).filter(|value| !value.is_empty());
         let (user, client_nonce) = (next("n=").ok_or(MALFORMED)?, next("r=").ok_or(MALFORMED)?);

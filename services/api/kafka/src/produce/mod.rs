@@ -227,7 +227,8 @@ fn partition_response(
         BatchIndexAndErrorMessage::default().with_batch_index(index).with_batch_index_error_message(None)
     };
     match result {
-        // Producers use the start offset only in error responses, where it is exact.
+        // The start offset may be stale here. That is harmless, because producers use it only from error responses,
+        // where it is exact.
         Ok(PublishResult { base_offset, log_start }) => {
             response.with_base_offset(base_offset.0 as i64).with_log_start_offset(log_start.0 as i64)
         }

@@ -39,7 +39,7 @@ pub(super) async fn handle<C: Caller>(
 
 fn kafka_error(error: &ApiError) -> ResponseError {
     match error.reason {
-        // This is the only transient error that every producer retries.
+        // COORDINATOR_LOAD_IN_PROGRESS is the only transient error that every producer retries.
         reason if reason.is_passing() => ResponseError::CoordinatorLoadInProgress,
         Reason::PermissionDenied => ResponseError::ClusterAuthorizationFailed,
         _ => error_codes::error(error),

@@ -30,7 +30,8 @@ pub(super) fn apply(
     let (codec, is_transactional) =
         (codec.filter(|codec| view.codec() != Some(*codec)), view.is_transactional());
     let has_time_limits = max_past_ms.is_some() || max_future_ms.is_some();
-    // Decoding a transactional batch recomputes its checksum, which would hide damage.
+    // Skip decoding if no rule needs it. Also skip a corrupt batch, because decoding a transactional one recomputes
+    // its checksum and would hide the damage.
     if !(is_compacted || has_time_limits || codec.is_some()) || view.crc() != view.computed_crc() {
         return Ok(batch);
     }

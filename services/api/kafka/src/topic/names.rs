@@ -79,7 +79,8 @@ impl Topic {
     /// Returns the Kafka topic id. It changes when the region is restored or the stream is recreated.
     pub(crate) fn id(&self) -> Uuid {
         let stream = u128::from(self.stream.id.0) << 32;
-        // A client that cached the id of `orders` before a restore must not mistake the closed lanes for that topic.
+        // A closed incarnation gets another prefix, so that a client that cached a topic id before a restore does not
+        // mistake the closed lanes for the live topic.
         let id_prefix = if self.writer().is_closed { CLOSED_ID_PREFIX } else { ID_PREFIX };
         Uuid::from_u128((id_prefix << 96) | stream | u128::from(self.writer().origin.to_u32()))
     }
@@ -148,7 +149,7 @@ pub(crate) fn resolve(name: &str, lookup: impl Fn(&str) -> Option<Arc<StreamView
         .or_else(|| (name == internal::NAME).then(Topic::internal))
 }
 
-/// Returns only the names of the [`listed`] topics, unordered and possibly with duplicates.
+/// Returns the names of the topics in [`listed_topics`], unordered and possibly with duplicates.
 pub(crate) fn of(visible: &StreamNames) -> impl Iterator<Item = String> {
     let names = visible.streams.iter().flat_map(|stream| {
         let remote = visible.other_regions.iter().map(|region| remote_name(region, stream));
@@ -157,7 +158,7 @@ pub(crate) fn of(visible: &StreamNames) -> impl Iterator<Item = String> {
     names.filter(|name| name.len() <= NAME_BYTES).chain([internal::NAME.to_owned()])
 }
 
-/// Returns the topics to list for a client: [`all`], plus the internal topic.
+/// Returns the topics to list for a client: those of `streams`, plus `__consumer_offsets`.
 pub(crate) fn listed(streams: &[Arc<StreamView>]) -> BTreeMap<String, Topic> {
     let mut topics = all(streams);
     topics.entry(internal::NAME.to_owned()).or_insert_with(Topic::internal);

@@ -130,7 +130,7 @@ async fn read_configs<C: Caller>(
 struct Alteration {
     resource_type: i8,
     name: StrBytes,
-    /// Whether keys that are not listed revert to their defaults.
+    /// Whether configuration keys that are not in `changes` revert to their defaults.
     replace_all: bool,
     /// The key, operation and value of each change.
     changes: Vec<(StrBytes, i8, Option<StrBytes>)>,

@@ -182,7 +182,8 @@ pub(super) fn grants_for(
         (TOPIC, CREATE)
             if related_acls(TOPIC, WRITE).iter().any(|other| other.resource_name == acl.resource_name) =>
         {
-            // `kafka-acls --producer` adds CREATE, for brokers that create a topic on the first write.
+            // Accept CREATE without a grant, because `kafka-acls --producer` always adds it for brokers that create a
+            // topic on the first write.
             return Ok(Vec::new());
         }
         // Every principal that can write can also write idempotently.
@@ -194,7 +195,8 @@ pub(super) fn grants_for(
             );
         }
         (TOPIC, _) => {}
-        // A specific group is granted together with its topics, and the wildcard group is implied by any topic.
+        // A group ACL needs no grant of its own: a named group is part of its topics' grants, and any topic grant
+        // implies the wildcard group.
         (GROUP, READ | DESCRIBE) if !topics.is_empty() || is_wildcard(acl) => return Ok(Vec::new()),
         (GROUP, _) => {
             return invalid_request(

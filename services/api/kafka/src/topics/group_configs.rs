@@ -102,7 +102,8 @@ pub(super) async fn alter<C: Caller>(
     let preset = stored_preset(caller, &name).await?;
     let sets_value = [pending.lease_ms, pending.max_tries].into_iter().flatten().any(|number| number > 0);
     let is_new = queues.is_empty() && preset.is_none() && sets_value;
-    // A grant on the placeholder's stream still allows a group to be configured.
+    // A client that may not store a preset in the catalog can still store it as a placeholder queue, if it has a grant
+    // on `SHARE_STATE_STREAM`.
     let may_use_placeholder = is_new && caller.cached_stream(SHARE_STATE_STREAM).is_some();
     if validate_only {
         for (stream, _) in &queues {
@@ -125,7 +126,7 @@ pub(super) async fn alter<C: Caller>(
         let result = if is_new && has_old_nodes || may_use_placeholder && is_denied {
             preset_queue(caller).await.map(|placeholder| queues.push(placeholder))
         } else if is_denied && !queues.is_empty() {
-            // The client can still change its own queues.
+            // Ignore the denied preset update, because the client can still change the group's existing queues.
             Ok(())
         } else {
             result

@@ -105,7 +105,8 @@ async fn find_or_create<C: Caller>(
     else {
         return found;
     };
-    // This lookup fails immediately if the catalog has no leader, whereas a proposal would wait for one.
+    // Query the catalog before creating the topic, because a lookup fails immediately if the catalog has no leader,
+    // whereas a creation would wait for one.
     match find::by_name(caller, &name).await {
         Err(error) if error.reason == Reason::StreamNotFound => {}
         found => return found.map_err(|error| lookup_error(&error)),
@@ -128,7 +129,7 @@ fn look_up<C: Caller>(caller: &C, requested: &MetadataRequestTopic) -> Result<To
 }
 
 fn lookup_error(error: &ApiError) -> ResponseError {
-    // The one retriable error that all clients accept in Metadata.
+    // LEADER_NOT_AVAILABLE is the only retriable error that all clients accept in Metadata.
     if error.reason.is_passing() { ResponseError::LeaderNotAvailable } else { error_codes::error(error) }
 }
 

@@ -226,11 +226,11 @@ fn epoch_end(
     let (extent, epoch) = (extent_of(lane, extents)?, topic.epoch());
     Ok(match requested.leader_epoch {
         requested_epoch if requested_epoch == epoch => Some((epoch, extent.end)),
-        // No region has epoch 0. Clients without epoch support commit it, and resuming from their offsets misses
-        // nothing.
+        // Treat leader epoch 0, which no region has, like the current one. Clients without epoch support commit it,
+        // and resuming from their offsets misses nothing.
         0 => Some((0, extent.end)),
-        // Events from before a restore are in other lanes. A client that read those continues at the start of this
-        // lane.
+        // An earlier leader epoch predates a restore, so its events are in other lanes. A client that read them
+        // continues at the start of the current lane.
         earlier @ 1.. if earlier < epoch => Some((earlier, extent.start)),
         _ => None,
     })

@@ -26,7 +26,7 @@ pub(super) async fn read<C: Caller>(
     Ok((stream, settings))
 }
 
-/// Replaces the settings of a stream returned by `read`.
+/// Replaces the settings of a stream returned by `get_stream`.
 ///
 /// # Errors
 /// VERSION_CONFLICT if the stream has changed since it was read; otherwise as `UpdateStream`.

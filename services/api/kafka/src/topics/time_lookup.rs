@@ -80,7 +80,8 @@ async fn offset_at<C: Caller>(
     caller.offset_at(lane, time).await.map_err(|error| error_codes::error(&error))
 }
 
-/// Reads some batches and updates `best` from their events. Returns the offset after them.
+/// Reads some batches and updates `best_event` to the event with the highest timestamp so far. Returns the offset after
+/// the batches.
 async fn scan<C: Caller>(
     caller: &C,
     extent: Extent,

@@ -30,7 +30,7 @@ pub(super) struct Search {
 
 #[derive(Debug)]
 enum Stage {
-    /// Read sequentially from `at`, at most `reads_left` more times.
+    /// Read sequentially from `next_offset`, at most `reads_left` more times.
     Scan {
         at: Offset,
         reads_left: u32,
@@ -40,7 +40,7 @@ enum Stage {
         low: Offset,
         high: Offset,
     },
-    /// The event is in the batch that starts at `at`.
+    /// The matching event is in the batch that starts at `next_offset`.
     FinalBatch {
         at: Offset,
     },
@@ -48,8 +48,8 @@ enum Stage {
 }
 
 impl Search {
-    /// Starts a search for the first event at or after `time`, between `from` and `end`. No event before `from` may
-    /// match.
+    /// Starts a search for the first event at or after the timestamp, between `from` and the end offset. No event
+    /// before `from` may match.
     pub fn since(time: i64, from: Offset, end: Offset) -> Self {
         let stage =
             if from < end { Stage::Scan { at: from, reads_left: MAX_SCAN_READS } } else { Stage::Done(None) };

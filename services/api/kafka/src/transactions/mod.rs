@@ -27,8 +27,8 @@ use crate::session::Session;
 use crate::topic::find;
 use crate::{Caller, error_codes, group_ids};
 
-/// The coordinator of the group with this name also coordinates the tenant's transactions. Sending clients there saves
-/// a hop.
+/// Group name whose coordinator node also coordinates the tenant's transactions. Sending clients to that node saves a
+/// hop.
 pub(crate) const COORDINATOR_KEY: &str = "transactions";
 /// First request versions whose clients understand PRODUCER_FENCED.
 const INIT_FENCED_MIN_VERSION: i16 = 4;

@@ -1,4 +1,4 @@
-//! A gauge family for objects that come and go.
+//! A gauge family for objects that can be deleted, whose series must then disappear.
 
 use std::fmt::Error;
 use std::sync::Arc;

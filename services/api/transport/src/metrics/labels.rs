@@ -46,21 +46,21 @@ labels! {
     AddressLabel {
         /// The node's id.
         node: u32,
-        /// `peer` or `client`.
+        /// The listener's name: `peer` or `client`.
         listener: &'static str,
     }
 
     /// A listener that uses TLS.
     ListenerLabel {
-        /// `client`, `peer` or `admin`.
+        /// The listener's name: `client`, `peer` or `admin`.
         listener: &'static str,
     }
 
     /// A certificate of a listener.
     CertificateLabel {
-        /// `client`, `peer` or `admin`.
+        /// The listener's name: `client`, `peer` or `admin`.
         listener: &'static str,
-        /// `own`, or `ca` for the CA certificate that expires last.
+        /// `own` for the listener's certificate, or `ca` for the CA certificate that expires last.
         certificate: &'static str,
     }
 
@@ -70,7 +70,7 @@ labels! {
         region: String,
     }
 
-    /// The source region of a link.
+    /// The region from which a replication link receives data.
     SourceLabel {
         /// The region's name.
         source: String,
@@ -100,11 +100,11 @@ labels! {
 
     /// A usage reconciliation check.
     CheckLabel {
-        /// `gateways`, `regions`, `reports` or `invoices`.
+        /// The name of the check: `gateways`, `regions`, `reports` or `invoices`.
         check: String,
     }
 
-    /// A budget.
+    /// Identifies an organisation's spending budget.
     BudgetLabel {
         /// The organisation that owns the budget.
         organisation: String,
@@ -120,7 +120,7 @@ labels! {
 
     /// A Raft group.
     GroupLabel {
-        /// `catalog` or `placement`.
+        /// The Raft group's name: `catalog` or `placement`.
         group: &'static str,
     }
 }

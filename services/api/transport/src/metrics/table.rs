@@ -33,7 +33,7 @@ pub struct MetricRow {
     /// The label names.
     pub labels: &'static [&'static str],
     pub help: &'static str,
-    /// The new name, if this one is deprecated.
+    /// The name that replaces this metric, if the metric is deprecated.
     pub renamed: Option<String>,
 }
 
@@ -253,7 +253,7 @@ fn full_name(name: &str) -> String {
 
 fn register(registry: &mut Registry, name: &str, help: &'static str, metric: &(impl Metric + Clone)) {
     let (name, metric) = (full_name(name), metric.clone());
-    // The registry puts the unit after the name.
+    // Strip the unit suffix, because the registry appends the unit to the name itself.
     if let Some(name) = name.strip_suffix("_bytes") {
         registry.register_with_unit(name, help, Unit::Bytes, metric);
     } else if let Some(name) = name.strip_suffix("_seconds") {

@@ -13,8 +13,8 @@ const SERVICE_NAME: &str = "Meridian";
 /// The region of a usage line that sums several regions under one price.
 const GLOBAL_REGION: &str = "global";
 
-/// Tools for FOCUS versions before 1.3 require `ProviderName` and `PublisherName`. New columns go last, for scripts
-/// that read by position.
+/// The column names, separated by spaces. `ProviderName` and `PublisherName` are kept for tools older than FOCUS 1.3.
+/// Add new columns last, because scripts may read by position.
 const COLUMNS: &str = "BilledCost BillingAccountId BillingAccountName BillingCurrency BillingPeriodEnd BillingPeriodStart \
     ChargeCategory ChargeClass ChargeDescription ChargeFrequency ChargePeriodEnd ChargePeriodStart ConsumedQuantity ConsumedUnit \
     ContractedCost EffectiveCost HostProviderName InvoiceId InvoiceIssuerName ListCost \

@@ -14,7 +14,7 @@ use pdf_writer::{Name, Pdf, Rect, Ref, Str};
 
 static FILE: &[u8] = include_bytes!("../../font/Arimo-subset.ttf");
 const UNITS_PER_EM: f32 = 2048.0;
-/// PDF marks a subset with a prefix of six capitals.
+/// The embedded font's name. PDF requires a prefix of six capital letters for a font subset.
 pub(super) const NAME: Name = Name(b"MERIDN+Arimo");
 
 fn u16_at(offset: usize) -> u16 {
@@ -25,7 +25,7 @@ fn offset_at(offset: usize) -> usize {
     (usize::from(u16_at(offset)) << 16) | usize::from(u16_at(offset + 2))
 }
 
-/// Returns the offset of a TrueType table in the font file.
+/// Returns the byte offset of a TrueType table in the font file.
 fn table_offset(tag: &[u8; 4]) -> usize {
     let mut records = (0..usize::from(u16_at(4))).map(|index| 12 + 16 * index);
     offset_at(records.find(|record| FILE[*record..].starts_with(tag)).expect("the font has this table") + 8)
@@ -69,7 +69,7 @@ impl EmbeddedFont {
         bytes
     }
 
-    /// Writes the font and returns its id, unless no text uses it.
+    /// Writes the font to the PDF and returns its object id, or `None` if no text uses the font.
     pub(super) fn write(&self, pdf: &mut Pdf, next: &mut Ref) -> Option<Ref> {
         if self.0.is_empty() {
             return None;

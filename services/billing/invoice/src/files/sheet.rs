@@ -18,7 +18,7 @@ pub(super) enum Cell<'a> {
     Number(String),
 }
 
-/// A tenant's share of a line.
+/// One tenant's share of an invoice line, formatted for a CSV row.
 pub(super) struct ShareEntry<'a> {
     pub(super) wire_line: &'a v1::InvoiceLine,
     pub(super) line: &'a Line,

@@ -161,7 +161,8 @@ fn billed_totals(invoices: &[v1::Invoice]) -> BTreeMap<(String, u32), (i64, i64)
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
-    /// Both invoices have negative lines or adjustments. The last credit note may be for a line or for an amount.
+    /// Crediting the rest of an invoice leaves every line and tenant at zero, even with negative lines, adjustments and
+    /// earlier partial credit notes.
     #[test]
     fn full_credit_zeroes_every_line_and_tenant(
         number in prop::sample::select(&["INV-000001", "INV-000002"][..]),
@@ -183,7 +184,7 @@ proptest! {
         }
     }
 
-    /// Each report is for January or February, and arrives before the first, second or third invoice.
+    /// The total billed is the same whether usage reports arrive on time or after their month was invoiced.
     #[test]
     fn total_cost_is_independent_of_report_arrival(
         reports in prop::collection::vec((1..3u8, 1..29u8, 0..2usize, prop::sample::select(&[20, 21, 30][..]), 1..90u64, 0..3usize), 0..14),

@@ -59,7 +59,7 @@ fn adjustment_does_not_repeat_credit_note_refund() {
     assert_eq!(lines(&february), ["Adjustment for 2026-01: Requests -1.00"]);
     assert_eq!(february.lines[0].steps.last().unwrap(), "2.99 of that was given back by credit notes");
     assert_eq!(lines(&cluster.draft(1, "03")), [""; 0]);
-    // The total is 6.00 minus the credit note, as if all usage had been known from the start.
+    // The net total is 6.00 minus the 4.00 credit note, as if all usage had been known from the start.
     assert_eq!(cluster.report(US, day_start("01-09"), 20, 499).draft(1, "03").total, "2.00");
 }
 
@@ -78,7 +78,8 @@ fn credit_note_does_not_repeat_adjustment_refund() {
     assert_eq!(cluster.credit("INV-000001", 0, "", "outage").unwrap().total, "-1.01");
 }
 
-/// Runs random steps, each a kind with two arguments. Returns the request count per month and tenant.
+/// Runs random billing operations, each given as `(kind, selector, value)`. Returns the number of requests reported per
+/// month and tenant.
 fn run_steps(cluster: &mut TestCluster, steps: &[(u8, usize, u64)]) -> BTreeMap<(String, u32), i64> {
     let days = ["01-29", "01-30", "01-31", "02-01", "02-02", "03-01", "03-02"];
     let (mut day, mut next_id, mut used) = (0, 2, BTreeMap::new());

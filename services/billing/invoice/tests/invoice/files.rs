@@ -132,7 +132,7 @@ fn pdf_paginates_and_notes_missing_glyphs() {
             && long.contains("page 5 of ")
             && !long.contains(&"W".repeat(35))
     );
-    // The note begins with an ellipsis, so it is written in hex.
+    // The footnote contains a non-ASCII ellipsis, so the PDF stores it as a hex string.
     let note: String = "is the Unicode code point".bytes().map(|byte| format!("{byte:02X}")).collect();
     assert!(long.contains(&note));
 }

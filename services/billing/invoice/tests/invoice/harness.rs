@@ -12,7 +12,7 @@ pub const US: usize = 0;
 pub const EU: usize = 1;
 const HOUR: u64 = 3_600_000;
 
-/// The test tenants have ids 2, 3 and 4. Each has stream `a` with id `10 * tenant` and stream `b` with the next id.
+/// Id of the test tenant `shop`. Each test tenant has stream `a` with id `10 * tenant` and stream `b` with the next id.
 pub const SHOP: u32 = 2;
 pub const SEARCH: u32 = 3;
 pub const LAB: u32 = 4;
@@ -90,7 +90,8 @@ fn origin(region: usize) -> Origin {
     Origin { region: RegionId(region as u16 + 1), incarnation: Incarnation(1) }
 }
 
-/// Builds an organisation whose first tenant is labelled team red and second team blue. A third has no team.
+/// Builds an organisation. Its first tenant has the label `team=red`, its second `team=blue`, and a third has no
+/// labels.
 pub fn organisation(id: u64, name: &str, card: &str, tenants: &[u32]) -> v1::Organisation {
     let tenant = |(index, id): (usize, &u32)| v1::OrganisationTenant {
         id: *id,
@@ -177,7 +178,7 @@ impl TestCluster {
         }));
     }
 
-    /// Advances to the start of `day` and seals all earlier windows.
+    /// Advances the clock to the start of `day` and seals all earlier usage windows.
     pub fn advance_to(&mut self, day: &str) -> &mut Self {
         self.now = day_start(day);
         for region in [US, EU] {
@@ -192,8 +193,8 @@ impl TestCluster {
         self
     }
 
-    /// Reports requests on a stream in the window that starts at `window`. The principal is Ann for the `a` streams and
-    /// Bob otherwise.
+    /// Reports requests on a stream in the usage window that starts at `window`. The principal is `key:ann` for the `a`
+    /// streams and `key:bob` otherwise.
     pub fn report(&mut self, region: usize, window: Timestamp, stream: u64, requests: u64) -> &mut Self {
         self.report_counts[region] += 1;
         let row = v1::CountedRow {
@@ -227,7 +228,7 @@ impl TestCluster {
         self.store(tenant, bytes, 0)
     }
 
-    /// Like `publish`, but the stream retains `kept_bytes` from now on.
+    /// Like `publish_bytes`, but the stream retains `kept_bytes` from now on.
     pub fn store(&mut self, tenant: u32, bytes: u64, kept_bytes: u64) -> &mut Self {
         self.published_bytes[tenant as usize] += bytes;
         let (stream, bytes) = (u64::from(tenant) * 10, self.published_bytes[tenant as usize]);

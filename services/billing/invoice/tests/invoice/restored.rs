@@ -21,7 +21,7 @@ amount = 15
     TestCluster::new(&(CENT_CARD.replacen("[[period]]", "[[period]]\nminimum = 5", 1) + terms))
 }
 
-/// Restores organisation `id` of `old` into a new cluster, where it is organisation 2.
+/// Restores organisation `id` of `original_cluster` into a new cluster, where its id is 2.
 fn restore(old: &TestCluster, id: u64, day: &str) -> TestCluster {
     let facts = old.ledger.facts();
     let invoices = facts.invoices_of(id).iter().map(AsRef::as_ref);

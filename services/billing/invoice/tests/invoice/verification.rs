@@ -25,7 +25,8 @@ fn explain(
     explanation.finish(&ledger)
 }
 
-/// If this fails, invoices already sealed in production no longer replay. Never regenerate `invoice.hex`.
+/// A sealed invoice's encoding must never change, or invoices sealed in production would no longer replay. Never
+/// regenerate `invoice.hex`.
 #[test]
 fn invoice_matches_golden_bytes() {
     let (cluster, invoice) = busy_cluster();
@@ -135,7 +136,7 @@ fn explains_storage_of_month_sealed_early() {
 fn usage_without_frames_gets_explanatory_row() {
     let mut cluster = TestCluster::new(CENT_CARD);
     cluster.advance_to("01-09").requests(LAB, 100).seal(1, "01");
-    // The organisation acquires a day whose frames precede the cut.
+    // Adding the tenant gives the organisation a day of usage whose frames precede the sealed invoice's cut.
     cluster.put_organisation(organisation(1, "acme", "list", &[SHOP, LAB]));
     let response = explain(&cluster, &cluster.draft(1, "02"), 1, 0, "");
     assert!(

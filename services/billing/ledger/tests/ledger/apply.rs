@@ -40,13 +40,13 @@ fn ignores_stale_readings() {
 fn bytes_before_metering_count_as_storage_only() {
     let mut ledger = TestLedger::with_defaults();
     let old = |stream, bytes| v1::LaneReading { predates: true, ..lane(stream, bytes, bytes, bytes) };
-    // The first leader dies in the middle of its scan.
+    // The first shard leader dies in the middle of its scan, so `through_ms` is 0.
     ledger.write(
         US,
         [Frame::Readings(v1::ShardReadings { through_ms: 0, ..shard_readings(US, MARCH, &[old(1, 5_000)]) })],
     );
     ledger.write(US, [readings(US, MARCH + 1, &[old(1, 5_001), old(2, 7_000), lane(3, 20, 20, 20)])]);
-    // This lane was empty during the first scan.
+    // Stream 4 predates metering but was empty during the first scan, so its bytes count as ingress.
     ledger.write(US, [readings(US, MARCH + 2, &[old(4, 300)])]);
     assert_eq!(ledger.month_total(US, Ingress, MARCH), 321);
     assert_eq!(ledger.inner.stored_bytes(SHOP, US.region), 12_321);

@@ -63,7 +63,7 @@ fn invoiced_day_keeps_its_owner() {
     let mut ledger = TestLedger::with_defaults();
     ledger.add_facts(MARCH, [organisation(1, "acme", &[7])]);
     ledger.add_facts(MARCH + DAY + HOUR, [invoice(1), Fact::OrganisationDeleted(1)]);
-    // This fact is dated by a slow clock.
+    // A slow clock dates this change of owner on a day that is already invoiced.
     ledger.add_facts(MARCH + HOUR, [organisation(2, "acme", &[7])]);
     ledger.add_facts(MARCH + 3 * DAY + HOUR, [organisation(3, "beta", &[7]), invoice(2)]);
     ledger.add_facts(MARCH + 4 * DAY + HOUR, [sealed(3, v1::invoice::Kind::CreditNote)]);

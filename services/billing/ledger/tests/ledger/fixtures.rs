@@ -13,13 +13,13 @@ pub const SECOND: u64 = 1_000;
 pub const MINUTE: u64 = 60 * SECOND;
 pub const HOUR: u64 = 60 * MINUTE;
 pub const DAY: u64 = 24 * HOUR;
-/// 2026-03-01.
+/// The start of 2026-03-01 in Unix milliseconds.
 pub const MARCH: u64 = 1_772_323_200_000;
 pub const APRIL: u64 = MARCH + 31 * DAY;
 
 pub const US: Origin = Origin::first(RegionId(1));
 pub const EU: Origin = Origin::first(RegionId(2));
-/// The default tenant of rows and lanes.
+/// The tenant that the test usage rows and lane readings belong to.
 pub const SHOP: TenantId = TenantId(7);
 
 pub fn month(ms: u64) -> Month {
@@ -152,7 +152,7 @@ impl TestLedger {
         frames.into_iter().for_each(|frame| self.write_value(origin, &encode_frame(frame)));
     }
 
-    /// Writes a seal for time `at` that covers all earlier windows, followed by `frames`.
+    /// Writes a seal frame that closes all usage windows before `at_ms`, followed by `frames`.
     pub fn write_at(&mut self, origin: Origin, at: u64, frames: impl IntoIterator<Item = Frame>) {
         self.write(origin, [seal(at / HOUR * HOUR, at)].into_iter().chain(frames));
     }
@@ -163,7 +163,7 @@ impl TestLedger {
         self.write(US, [Frame::Facts(v1::BillingFacts { facts })]);
     }
 
-    /// Returns the daily usage of tenant shop in the month of `at`.
+    /// Returns the daily usage of tenant `shop` in the month of `at_ms`.
     pub fn daily_usage(&self, origin: Origin, meter: Meter, at: u64) -> [Counted; 31] {
         let rows = self.inner.daily_usage(SHOP, month(at));
         rows.iter()

@@ -137,7 +137,7 @@ impl WriterFixture {
         self.ledger.write(US, nodes.iter().map(report_from));
     }
 
-    /// Steps until there is nothing to write. Returns the watermark.
+    /// Steps the usage writer until it has nothing to write. Returns the time through which usage windows are sealed.
     fn run_until_idle(&mut self, elapsed_ms: u64, now: u64) -> u64 {
         self.view.elapsed += Duration::from_millis(elapsed_ms);
         for _ in 0..10 {

@@ -94,7 +94,7 @@ proptest! {
         prop_assert!(listed_alarms <= ledger.inner.alarms(Timestamp(0)).values().sum());
     }
 
-    /// Compares with a model that sums the level minute by minute, wherever the seals fall.
+    /// Storage usage equals the stored bytes summed minute by minute, whenever the usage windows are sealed.
     #[test]
     fn storage_is_integral_of_stored_bytes(steps in vec((1..600_u64, 1..4_u64, 0..1_000_u64, 0..3_000_u64), 1..30)) {
         let (mut ledger, mut minute, mut stored, mut expected) = (TestLedger::with_defaults(), 0, [0; 4], [0; 31]);

@@ -5,8 +5,8 @@ use meridian_wire::v1::usage_frame::Frame;
 
 use crate::fixtures::*;
 
-/// Simulates 20 hours from 1 March. Region us counts and stores 100 bytes in each of the first six, and `inject` alters
-/// the sixth.
+/// Simulates 20 hours from 1 March. Region `us` counts and stores 100 bytes in each of the first six hours, and
+/// `inject` alters the frames of the sixth.
 fn run_hours(
     inject: impl FnOnce(&mut v1::NodeCounts, &mut v1::ShardReadings) -> Option<Frame>,
 ) -> TestLedger {

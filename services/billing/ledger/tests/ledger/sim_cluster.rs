@@ -38,7 +38,7 @@ struct Node {
     id: NodeId,
     boot: Boot,
     skew: u64,
-    /// The second from which the node is running.
+    /// The simulated second at which the node is, or will be, running again.
     up_at: u64,
     reporter: Reporter,
     unsent: Vec<v1::UsageFrame>,
@@ -99,7 +99,7 @@ pub struct SimRegion {
 
 pub struct SimCluster {
     pub regions: Vec<SimRegion>,
-    /// The egress that each boot has counted, by its region.
+    /// The egress bytes counted by each boot of each node.
     pub egress: BTreeMap<(RegionId, NodeId, Boot), u64>,
     pub killed: BTreeSet<(NodeId, Boot)>,
     rng: Rng,

@@ -8,7 +8,8 @@ use super::requests::{MAX_PAGE_SIZE, invalid, invalid_page_token, paginate, requ
 use crate::billing::state::Billing;
 use crate::billing::visibility::billing_view;
 
-/// Number of budgets evaluated per ledger read lock, which blocks ledger updates.
+/// Number of budgets evaluated each time the ledger's read lock is taken. Limited because the lock blocks ledger
+/// updates.
 const BUDGETS_PER_LOCK: usize = 100;
 
 impl Billing {

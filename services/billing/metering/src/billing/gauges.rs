@@ -17,8 +17,8 @@ use meridian_transport::metrics::{BudgetLabel, CheckLabel};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The gauges are refreshed once per metering window, and at least this often.
 const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
-/// The refresh interval is at least this multiple of the last computation's duration. The result is capped by
-/// `MAX_BACKOFF`, as most of that duration may have been waiting.
+/// The gauges are refreshed no sooner than this multiple of the last refresh's duration. `MAX_REFRESH_BACKOFF` caps the
+/// delay, because that duration may have been mostly waiting.
 const BACKOFF_FACTOR: u32 = 20;
 const MAX_BACKOFF: Duration = Duration::from_secs(600);
 /// Maximum number of budgets that get their own metric series.
@@ -26,13 +26,13 @@ const MAX_BUDGET_SERIES: usize = 1000;
 /// Number of organisations rated per ledger read lock.
 const ORGS_PER_LOCK: usize = 200;
 const DAY_MS: u64 = 24 * 3600 * 1000;
-/// Reconciliation checks. Each always has a series, even with no differences.
+/// The names of the reconciliation checks. Each always exports a series, even if it found no differences.
 const CHECKS: [&str; 4] = ["gateways", "regions", "reports", "invoices"];
 
 /// The values of the billing gauges. The default exports no series.
 #[derive(Default)]
 struct BillingGauges {
-    /// For each budget, the spent ratio and the threshold reached.
+    /// For each budget, the fraction spent and the highest alert threshold reached.
     budgets: Vec<(BudgetLabel, f64, f64)>,
     unpriced: Option<u64>,
     differences: Vec<(CheckLabel, u64)>,
@@ -51,7 +51,8 @@ fn top_budgets(statuses: Vec<v1::BudgetStanding>) -> Vec<(BudgetLabel, f64, f64)
     ratios
 }
 
-/// Counts alarms per check. Includes the previous month, because invoices are usually sealed in the following month.
+/// Counts unexplained usage differences per reconciliation check. Includes the previous month, because a month's
+/// invoices are usually sealed after it ends.
 fn count_differences(ledger: &Ledger, now: Timestamp) -> Vec<(CheckLabel, u64)> {
     let mut alarms = ledger.alarms(Timestamp(now.0.saturating_sub(DAY_MS)));
     for month in [Month::of(now).previous(), Month::of(now)] {

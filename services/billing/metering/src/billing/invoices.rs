@@ -81,7 +81,8 @@ impl Billing {
             }
         });
         lookup.await?.unwrap_or_else(|| {
-            // The caller may have been granted access in the meantime.
+            // The invoice is not visible to the caller. Return PERMISSION_DENIED, or ask for a retry if access was
+            // granted in the meantime.
             self.gateway().authorize(&Resource::Cluster)?;
             Err(ApiError::new(
                 Reason::NotReady,

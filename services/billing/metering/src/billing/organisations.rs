@@ -14,7 +14,8 @@ impl Billing {
         request: v1::PutOrganisationRequest,
     ) -> Result<v1::PutOrganisationResponse, ApiError> {
         let organisation = required(request.organisation, "organisation")?;
-        // The catalog also rejects an invalid organisation, but only after every node has logged the command.
+        // Validate before proposing, because the catalog would reject an invalid organisation only after every node
+        // has logged the command.
         check_organisation(&organisation)?;
         let (name, expected_version) = (organisation.name.clone(), request.expected_version);
         let outcome = self

@@ -69,8 +69,8 @@ impl Billing {
         })
     }
 
-    /// Commits a deletion, and returns `false` if the object did not exist. Below the billing feature level nothing
-    /// exists, so the level is not raised.
+    /// Commits a deletion, and returns `false` if the object did not exist. The cluster's feature level is not raised,
+    /// because no billing object can exist below the billing level.
     pub(super) async fn commit_billing_delete(&self, change: BillingChange) -> Result<bool, ApiError> {
         self.check_readable()?;
         if !self.catalog().state().has_level(FeatureLevel::Billing) {

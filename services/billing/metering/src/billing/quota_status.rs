@@ -31,7 +31,7 @@ pub(crate) fn quota_status(billing: &Billing, quota: &v1::Quota) -> v1::QuotaSta
         ..v1::Quota::default()
     };
     let mut reached = exhausted_limits(quota, &used);
-    // The quota table may briefly lag behind the catalog.
+    // Report only limits that are still in the catalog's quota, because the node's quota table may briefly lag behind.
     let allowances = account.into_iter().flat_map(|account| account.allowances());
     for allowance in allowances.filter(|allowance| allowance.kind.value_in(quota).is_some()) {
         let status = allowance.status();

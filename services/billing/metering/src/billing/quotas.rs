@@ -10,8 +10,7 @@ use crate::billing::quota_status::quota_status;
 use crate::billing::state::Billing;
 use crate::billing::visibility::billing_view;
 
-/// Orders quotas by holder: tenants by name, then principals. Principal names always contain a colon, and tenant names
-/// never do.
+/// Returns the key that orders quotas: tenants by name, then principals. Only principal names contain a colon.
 fn sort_key(name: &str) -> (bool, &str) {
     (name.contains(':'), name)
 }

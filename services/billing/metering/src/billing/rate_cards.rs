@@ -116,8 +116,8 @@ impl Billing {
         Ok(v1::ListRateCardsResponse { rate_cards, next_page_token })
     }
 
-    /// Looks up an old card version, which only the ledger has. Owners see only the versions on their invoices, as
-    /// others may have been written for another customer.
+    /// Looks up an old rate card version, which only the ledger has. Organisation owners see only the versions on their
+    /// invoices, because other versions may have been written for another customer.
     async fn past_card_version(
         &self,
         view: BillingView,

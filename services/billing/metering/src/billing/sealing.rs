@@ -19,17 +19,19 @@ use super::requests::invalid;
 use super::usage::metered_regions;
 use crate::billing::state::Billing;
 
-/// Invoices are added to one command until it reaches this size, because other catalog changes queue behind it.
+/// Invoices are added to a catalog command only until it reaches this size, because other catalog changes queue behind
+/// it.
 const TARGET_COMMAND_BYTES: usize = 512 * 1024;
 /// Maximum size of one invoice, so that the last invoice still fits in the catalog's command size limit.
 const MAX_INVOICE_BYTES: usize = MAX_BILLING_COMMAND_BYTES - TARGET_COMMAND_BYTES - 64 * 1024;
-/// Maximum number of organisations billed per ledger read lock, which blocks ledger updates.
+/// Maximum number of organisations billed each time the ledger's read lock is taken, because the lock blocks ledger
+/// updates.
 const MAX_ORGS_PER_BATCH: usize = 500;
 
 /// The validated parameters of a `SealInvoices` call.
 struct SealRequest {
     month: Month,
-    /// Empty to seal every organisation that has a rate card.
+    /// The organisation to invoice. Empty to invoice every organisation that has a rate card.
     organisation: String,
     early: bool,
     is_final: bool,
@@ -45,7 +47,8 @@ struct SealBatch {
     next_organisation: Option<String>,
 }
 
-/// Rejects a month that has started only by this node's clock. Months are sealed in order and permanently.
+/// Rejects a month that only this node's clock says has started, because months are sealed in order and a mistake
+/// cannot be undone.
 fn check_month_started(state: &Catalog, ledger: &Ledger, month: Month) -> Result<(), ApiError> {
     let since = state.billing().metering().map(|metering| Timestamp(metering.since_ms));
     let mut watermarks = state.regions().map(|region| ledger.watermark(region.id)).chain(since);
@@ -121,8 +124,8 @@ impl SealRequest {
             }
             match batch.add(ledger, row, self, &month_ended, now) {
                 Ok(invoice_bytes) => bytes += invoice_bytes,
-                // Skip silently. An organisation without a rate card is tried only because it may have had one in that
-                // month.
+                // Do not report an organisation that has no rate card. It was tried only because it may have had one
+                // in that month.
                 Err(error)
                     if error.reason == Reason::BadRateCard && row.organisation.rate_card.is_empty() => {}
                 Err(error) => batch.skipped.push(format!("{name}: {}", error.message)),
@@ -225,7 +228,7 @@ impl Billing {
                 seal_request.build_batch(&state, ledger, &first_organisation, now)
             })
             .await??;
-        // All invoices come from one ledger read, so they share a cut.
+        // Any invoice's cut will do, because all of them come from one ledger read.
         let Some(first) = batch.invoices.first() else { return Ok(batch) };
         self.meter().wait_for_cut_mirrored(first.cut.as_ref()).await?;
         let summaries = |invoice| v1::Invoice { cut: None, ..meridian_invoice::summary(invoice) };

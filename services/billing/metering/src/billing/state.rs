@@ -1,4 +1,4 @@
-//! The dependencies of the billing service. Its methods are in the files of their subjects.
+//! Defines `Billing`, the state of the billing service. Its RPC methods are in the sibling modules.
 
 use std::ops::Deref;
 

@@ -98,7 +98,8 @@ impl Billing {
             let owns = |tenant, day| ledger.facts().owner(tenant, day).is_some_and(|id| view.owns(id));
             let usage = ledger
                 .usage(&request, month, &|tenant, day| view.can_view_tenant(tenant) || owns(tenant, day))?;
-            // Override the ledger's value, which would wait for regions that no longer have nodes.
+            // Compute the sealed time here, because the ledger's value would be held back by regions that no longer
+            // have nodes.
             let sealed_through = metered_regions(&view.state).map(|region| ledger.watermark(region.id).0);
             Ok(v1::GetUsageResponse { sealed_through_ms: sealed_through.min().unwrap_or_default(), ..usage })
         };

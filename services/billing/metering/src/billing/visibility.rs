@@ -24,7 +24,8 @@ pub(super) struct BillingView {
 #[derive(Clone)]
 struct Restriction {
     principal: PrincipalName,
-    /// Tracked by id, because a recreated organisation of the same name may belong to someone else.
+    /// The ids of the caller's organisations. Names are not used, because a recreated organisation of the same name may
+    /// belong to someone else.
     owned_organisations: BTreeSet<u64>,
     can_view_all_tenants: bool,
 }

@@ -1,5 +1,5 @@
-//! Turns the node's usage counters into reports and writes them to the usage stream. Reports that no second region has
-//! at shutdown are saved to a file, as are the final shard readings.
+//! Turns the node's usage counters into reports and writes them to the usage stream. At shutdown, the final shard
+//! readings and any reports not yet mirrored to a second region are saved to a file.
 
 use std::collections::VecDeque;
 use std::io;
@@ -19,7 +19,8 @@ use meridian_reads::node_info::NodeInfo;
 
 /// How long a stopping node tries to write its reports.
 const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a stopping node waits for its final readings. If they are missed, the next leaders report the same usage.
+/// How long a stopping node waits for its final shard readings. If they are missed, the shards' next leaders report the
+/// same usage.
 const FINAL_READINGS_TIMEOUT: Duration = Duration::from_secs(1);
 
 fn to_counts(row: UsageRow) -> Counts {
@@ -57,7 +58,8 @@ impl UsageMeter {
         };
         let sending = async {
             loop {
-                // No new reports are created while some are unsent. Counts accumulate in the existing rows meanwhile.
+                // Send all pending reports before creating new ones. Meanwhile, new counts accumulate in the
+                // reporter's existing rows.
                 self.send_reports(metered, &mut pending).await;
                 saved_reports_sent.cancel();
                 let pruned = pending.prune(|position| self.is_in_second_region(position));

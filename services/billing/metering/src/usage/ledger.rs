@@ -17,7 +17,7 @@ use crate::usage::replay::out_of_order_error;
 use crate::usage::writing::{MeteringContext, RETRY_INTERVAL, not_metered};
 use meridian_reads::local_replicas::run_blocking;
 
-/// How long a caller waits for the ledger. Long enough to outlast an election.
+/// How long a caller waits for the ledger to catch up. Long enough to outlast a leader election.
 const READ_TIMEOUT: Duration = Duration::from_secs(8);
 /// How often the ledger is refreshed while a caller is waiting.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -29,8 +29,8 @@ impl UsageMeter {
     /// node's catalog.
     ///
     /// # Errors
-    /// NOT_METERED if metering is off. NOT_READY if the ledger does not catch up within `READ_TIMEOUT`. DAMAGED if the
-    /// usage stream is damaged.
+    /// NOT_METERED if metering is off. NOT_READY if the ledger does not catch up within `LEDGER_SYNC_TIMEOUT`. DAMAGED
+    /// if the usage stream is damaged.
     pub(crate) async fn with_fresh_ledger<T: Send + 'static>(
         &self,
         f: impl FnOnce(&Ledger) -> T + Send + 'static,
@@ -72,7 +72,8 @@ impl UsageMeter {
         run_blocking(move || Ok(f(&ledger))).await
     }
 
-    /// Waits for a pass over the usage stream that starts after this call. Concurrent callers share one pass.
+    /// Waits until the ledger has read the usage stream to its end, in a pass that starts after this call. Concurrent
+    /// callers share one pass.
     pub(super) async fn refresh_ledger(&self) -> LedgerSync {
         let mut request_id = 0;
         self.ledger_state().sync_requests.send_modify(|count| {
@@ -85,7 +86,7 @@ impl UsageMeter {
         pass.map(|pass| pass.clone()).unwrap_or_default()
     }
 
-    /// Reads the usage stream into the ledger, starting at the first request. Never returns.
+    /// Reads the usage stream into the ledger, starting when the ledger is first requested. Never returns.
     pub(super) async fn run_ledger_reader(&self, metered: &MeteringContext) {
         let usage_state = self.ledger_state();
         let mut request_rx = usage_state.sync_requests.subscribe();
@@ -121,11 +122,11 @@ impl UsageMeter {
         if errors.is_empty() {
             let mut guard = rebuilt.write_owned().await;
             std::mem::swap(&mut *self.ledger_state().ledger.write().await, &mut *guard);
-            // Freeing the old ledger is slow.
+            // Drop the old ledger on a blocking thread, because freeing it is slow.
             tokio::task::spawn_blocking(move || drop(guard));
         }
-        // After a failure the next pass rebuilds again. Until then the old ledger is stale, so report the error for
-        // every region.
+        // If the rebuild failed, report its error for every region, because the old ledger stays stale until the next
+        // pass rebuilds it.
         let first_error = errors.values().next().cloned();
         let regions: Vec<RegionId> = self.catalog().state().regions().map(|region| region.id).collect();
         regions.into_iter().filter_map(|region| Some((region, first_error.clone()?))).collect()
@@ -160,7 +161,7 @@ impl UsageMeter {
             self.check_reachable(lane)?;
             let (mut next, mut until) = (ledger.read().await.next_offset(lane.origin), Offset(u64::MAX));
             while let Some(chunk) = self.read_usage_chunk(lane, next, until).await? {
-                // Frames written during this pass are left for the next one.
+                // Stop at the end offset first seen, leaving newer frames for the next pass over the stream.
                 (next, until) = (chunk.next, until.min(chunk.end));
                 let mut ledger = ledger.clone().write_owned().await;
                 let fold = move || {

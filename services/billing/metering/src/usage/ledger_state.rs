@@ -15,9 +15,9 @@ use tokio_util::sync::CancellationToken;
 pub struct LedgerSync {
     /// Number of sync requests made before this sync began.
     pub request_count: u64,
-    /// Number of the last fact in the ledger.
+    /// The number of the last billing fact applied to the ledger.
     pub last_fact: u64,
-    /// The watermark of this region.
+    /// The time through which this region's usage windows are sealed.
     pub watermark: Timestamp,
     /// The regions whose lanes could not be read to the end, with the error for each.
     pub read_errors: BTreeMap<RegionId, ApiError>,
@@ -26,14 +26,13 @@ pub struct LedgerSync {
 /// The ledger and the signals shared by the metering tasks.
 #[derive(Default)]
 pub struct LedgerState {
-    /// Empty until first needed. Only one task writes to it.
+    /// The node's usage ledger. It is empty until first needed, and only one task writes to it.
     pub ledger: Arc<RwLock<Ledger>>,
     /// Number of times a ledger sync has been requested.
     pub sync_requests: watch::Sender<u64>,
     /// The result of the most recent sync.
     pub last_sync: watch::Sender<LedgerSync>,
-    /// Held while a ledger is rebuilt from the start of the stream for a caller, which takes as much memory as the main
-    /// ledger.
+    /// Allows only one invoice replay at a time, because each builds a second ledger as large as the main one.
     pub rebuild_lock: Arc<Mutex<()>>,
     /// Whether this node is its region's usage writer.
     pub is_usage_writer: AtomicBool,

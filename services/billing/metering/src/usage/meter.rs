@@ -1,4 +1,4 @@
-//! The state of the metering service. Its methods are in the files of their subjects.
+//! Defines `UsageMeter`, the state of the metering service. Most of its methods are in the sibling modules.
 
 use std::ops::Deref;
 

@@ -12,12 +12,12 @@ use meridian_wire::{Message as _, v1};
 use crate::usage::writing::first_batch;
 use meridian_gateway::publish::durability::FramePosition;
 
-/// Maximum bytes of locally stored reports to retain while no other region confirms them. The oldest are evicted, and
-/// are then lost only if the region's disks are.
+/// Maximum bytes of reports kept in memory while only this region has stored them. The oldest are evicted first, and
+/// are then lost only if the region loses its disks.
 const MAX_STORED_BYTES: usize = 8 << 20;
 
-/// Zeroes a saved reading's seq, so that any other reading overrides its retained bytes. After a restore, the shard may
-/// be shorter than it was then.
+/// Sets a saved shard reading's seq to 0, so that any other reading overrides its stored-bytes value. Needed because
+/// the shard may be shorter after a restore.
 fn clear_reading_seq(report: Bytes) -> Bytes {
     match v1::UsageFrame::decode(report.clone()).ok().and_then(|frame| frame.frame) {
         Some(Frame::Readings(readings)) => {
@@ -83,7 +83,8 @@ impl PendingReports {
         }
     }
 
-    /// Drops stored reports that are mirrored or exceed `MAX_STORED_BYTES`. Returns how many were dropped.
+    /// Drops the oldest written reports that a second region has, or that exceed `MAX_UNMIRRORED_BYTES`. Returns how
+    /// many were dropped.
     pub fn prune(&mut self, is_mirrored: impl Fn(FramePosition) -> bool) -> usize {
         let before = self.stored.len();
         while let Some((position, report)) = self.stored.front()

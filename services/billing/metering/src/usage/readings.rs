@@ -21,10 +21,10 @@ use crate::usage::writing::{MeteringContext, encode_frames, first_batch};
 /// The metering state of a shard during one leader epoch of this node.
 struct LedShard {
     epoch: LeaderEpoch,
-    /// The shard's applied seq before the scan.
+    /// The shard's applied seq, read before its lanes are scanned.
     applied: Seq,
     reader: Reader,
-    /// The newest billing fact at the last scan. `None` if there was no scan or it failed.
+    /// The number of the newest billing fact at the last scan. `None` if there was no scan or it failed.
     last_scan_fact: Option<u64>,
     /// The lanes whose last reading had retained bytes.
     non_empty_lanes: BTreeSet<Lane>,
@@ -83,8 +83,8 @@ impl LedShard {
     }
 }
 
-/// Takes readings of the shards that are due, or of all shards if `is_last`. A shard whose rows cannot be read reports
-/// nothing, not even its progress. Blocking.
+/// Takes usage readings of the shards that are due, or of all shards if `is_final`. A shard whose index rows cannot be
+/// read reports nothing, not even its progress. Blocks the thread.
 fn scan_shards(
     led: &mut LedShards,
     index: &IndexReader,
@@ -102,7 +102,7 @@ fn scan_shards(
         shard.last_scan_fact = None;
     }
     if !full_scan.is_empty() {
-        // Rows are ordered by stream, so one pass serves all shards.
+        // Read all lanes once for all the shards, because the index orders its rows by stream and not by shard.
         match index.all_lanes() {
             Ok(all) => {
                 lanes.extend(full_scan.iter().map(|id| (*id, Vec::new())));
@@ -125,8 +125,8 @@ fn read_rows(index: &IndexReader, lanes: BTreeSet<Lane>) -> Result<LaneRows, Rea
 }
 
 impl UsageMeter {
-    /// Takes readings until the node stops, pausing while the region cannot write. Returns the unwritten readings,
-    /// including the final ones. Otherwise usage just before the stop would be attributed to the day of the next start.
+    /// Takes shard readings until the node stops, pausing while the region cannot write. Returns the unwritten
+    /// readings, including the final ones, so that they can be saved and their usage keeps its date.
     pub(super) async fn run_readings(
         &self,
         metered: &MeteringContext,
@@ -167,7 +167,7 @@ impl UsageMeter {
         }
     }
 
-    /// Updates `led` to the shards that this node leads and whose earlier commits it has applied.
+    /// Refreshes `led_shards`. A shard is included once this node leads it and has applied all its earlier commits.
     fn update_led_shards(&self, metered: &MeteringContext, led: &mut LedShards) {
         let mut previous = std::mem::take(led);
         for handle in self.host().all() {

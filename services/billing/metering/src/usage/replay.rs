@@ -91,9 +91,10 @@ impl UsageMeter {
         for lane in &cut.lanes {
             ends.push((meridian_wire::parse_origin(lane.origin.as_ref())?, Offset(lane.end)));
         }
-        // A region's incarnations must be applied in order.
+        // Sort by origin, because a region's incarnations must be applied in order.
         ends.sort_unstable();
-        // The lock moves with the ledger, so that it stays held by the blocking thread if the caller is cancelled.
+        // Keep the lock guard with the ledger, so that the blocking thread still holds the lock if the caller is
+        // cancelled.
         let lock = self.ledger_state().rebuild_lock.clone().lock_owned().await;
         let mut replay_state = (Ledger::default(), observer, lock);
         for (origin, end) in ends {

@@ -17,11 +17,12 @@ use crate::usage::meter::UsageMeter;
 use crate::usage::writing::{MeteringContext, RETRY_INTERVAL, encode_frames, first_batch};
 use meridian_gateway::publish::durability::FramePosition;
 
-/// If applying takes longer than this, frames may be written twice, which is harmless.
+/// How long the usage writer waits for its last write to become readable. After a timeout it may write frames twice,
+/// which is harmless.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl UsageMeter {
-    /// Whether this node seals its region's windows.
+    /// Whether this node is the one that seals its region's usage windows.
     pub(crate) fn is_usage_writer(&self) -> bool {
         self.ledger_state().is_usage_writer.load(Ordering::Relaxed)
     }
@@ -67,7 +68,7 @@ impl UsageMeter {
         let mut written = Seq::ZERO;
         while self.led_usage_shard(metered).is_some_and(|(_, current_epoch)| current_epoch == epoch) {
             changed.mark_unchanged();
-            // A batch is acknowledged a moment before it can be read.
+            // Wait until the last write is readable, because a batch is acknowledged a moment before it can be read.
             let _ = tokio::time::timeout(
                 APPLY_TIMEOUT,
                 shard.watch().wait_for(|progress| progress.applied >= written),
@@ -112,8 +113,9 @@ impl UsageMeter {
         }
     }
 
-    /// Removes facts from the catalog once two regions have them. A fact in the ledger is either in another region's
-    /// lane or before the current end of this region's lane, so it is enough that a second region reaches that end.
+    /// Removes billing facts from the catalog once two regions have them. It suffices to wait until a second region has
+    /// this region's whole usage lane, because any fact in the ledger is either in that lane or came from another
+    /// region.
     async fn prune_published_facts(&self, metered: &MeteringContext) {
         let mut pending: Option<(u64, FramePosition)> = None;
         loop {
@@ -142,12 +144,13 @@ impl UsageMeter {
         }
     }
 
-    /// Runs separately from the other loops, which may be blocked exactly when the metric matters.
+    /// Keeps the usage writer's flag and metric up to date. Runs separately from the writing loops, because those may
+    /// be blocked exactly when the metric matters.
     async fn update_writer_metrics(&self, metered: &MeteringContext) {
         loop {
             let (is_usage_writer, now) = (self.led_usage_shard(metered).is_some(), self.clock().now());
             self.ledger_state().is_usage_writer.store(is_usage_writer, Ordering::Relaxed);
-            // Before its first pass a node does not know what is sealed.
+            // Until the node has read the usage stream once, it does not know which usage windows are sealed.
             let sealed = Some(self.ledger_state().last_sync.borrow())
                 .filter(|pass| pass.request_count > 0)
                 .map(|pass| pass.watermark);
@@ -159,7 +162,7 @@ impl UsageMeter {
     }
 }
 
-/// Returns the seconds since the end of the first window after the `sealed` watermark.
+/// Returns the seconds since the end of the first usage window after `sealed_through`.
 fn unsealed_seconds(metered: &MeteringContext, sealed: Timestamp, now: Timestamp) -> u64 {
     let (open_since_ms, window) =
         (sealed.0.max(metered.metering.since_ms), metered.metering.window_ms.max(1));

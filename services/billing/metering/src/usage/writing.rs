@@ -17,9 +17,10 @@ use meridian_gateway::system_events::publish_system_events;
 
 /// Maximum size of a batch, unless it consists of a single larger frame.
 const MAX_BATCH_BYTES: usize = 512 << 10;
-/// Deliberately long, because an abandoned write may still be stored and the retry then duplicates it.
+/// Timeout for writing usage frames. Deliberately long, because an abandoned write may still be stored and the retry
+/// then duplicates it.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long sealing an invoice waits for a second region.
+/// How long sealing an invoice waits for a second region to mirror the invoice's usage frames.
 const MIRROR_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before a failed metering operation is retried.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
@@ -30,7 +31,7 @@ const POLLS_PER_WINDOW: u64 = 4;
 
 /// The metering settings and usage stream, which do not change once metering has started.
 pub(super) struct MeteringContext {
-    /// The start time and window length.
+    /// When metering started, and the length of its usage windows.
     pub metering: v1::Metering,
     /// The `system/usage` stream.
     pub stream: Arc<StreamRow>,
@@ -150,11 +151,11 @@ impl UsageMeter {
         self.catalog().state().nodes().all(|node| node.region == home)
     }
 
-    /// Waits until a second region has this region's lane up to `cut`. The cut's other lanes came from other regions or
-    /// predate a restore.
+    /// Waits until a second region has this region's usage lane up to `cut`. The cut's other lanes need no wait,
+    /// because they came from other regions or predate a restore.
     ///
     /// # Errors
-    /// NOT_READY if no region has it within `MIRROR_TIMEOUT`. Also NOT_METERED and SHARD_UNREACHABLE.
+    /// NOT_READY if no other region has the lane within `MIRROR_TIMEOUT`. Also NOT_METERED and SHARD_UNREACHABLE.
     pub(crate) async fn wait_for_cut_mirrored(&self, cut: Option<&v1::UsageCut>) -> Result<(), ApiError> {
         let home = self.host().local_origin();
         let last = cut.and_then(|cut| last_offset_in_cut(cut, home)).filter(|_| !self.is_only_region());

@@ -68,9 +68,9 @@ fn tier_limit_is_inclusive() {
     let costs_for = |model: &str| {
         [0, 1, 5, 6, 10, 11].map(|count| cost_in_cents(&format!("model = \"{model}\"\n{tiers}"), count))
     };
-    // 1 + 5 × 7 = 36; + 5 × 6.5 = 68.5; + 2 + 6 = 76.5.
+    // Graduated: 5 requests cost 1 + 5 × 7 = 36; 10 cost 36 + 5 × 6.5 = 68.5; 11 cost 68.5 + 2 + 6 = 76.5.
     assert_eq!(costs_for("graduated"), [0, 800, 3_600, 4_250, 6_850, 7_650]);
-    // 6 × 6.5 = 39; 2 + 11 × 6 = 68.
+    // Volume: 6 requests cost 6 × 6.5 = 39; 11 cost 2 + 11 × 6 = 68.
     assert_eq!(costs_for("volume"), [0, 800, 3_600, 3_900, 6_500, 6_800]);
 }
 
@@ -92,11 +92,12 @@ fn usage_accumulates_across_mid_month_price_change() {
             "model = \"{model}\"\nfree = 10\ntiers = [{{ up_to = 100, price = {first} }}, {{ price = {second}, flat = 1 }}]"
         )
     };
-    // 60 × 2; then 40 × 4 + 30 × 3 + 1.
+    // The first period costs 60 × 2, and the second 40 × 4 + 30 × 3 + 1.
     assert_eq!(rate_both_periods(&tiers("graduated", 2, 1), &tiers("graduated", 4, 3)), [12_000, 25_100]);
-    // The month has 130 billable requests, so 60 × 1; then 70 × 3 + 1.
+    // The month's 130 billable requests reach the second tier, so the first period costs 60 × 1 and the second 70 ×
+    // 3 + 1.
     assert_eq!(rate_both_periods(&tiers("volume", 2, 1), &tiers("volume", 4, 3)), [6_000, 21_100]);
-    // The second package starts in the first period, and the third in the second.
+    // Two packages of 50 requests start in the first pricing period, and the third starts in the second period.
     let package = |price| format!("model = \"package\"\nsize = 50\nprice = {price}");
     assert_eq!(rate_both_periods(&package(5), &package(7)), [1_000, 700]);
 }
@@ -125,7 +126,7 @@ fn prorates_minimum_by_day() {
     let card = card(
         "currency = \"USD\"\n[[period]]\nfrom = 2026-04-11\nminimum = 30\n[[period]]\nfrom = 2026-04-21\nminimum = 100",
     );
-    // 30 × 10/30 + 100 × 10/30.
+    // April's minimum is prorated over its 30 days: 30 × 10/30 + 100 × 10/30.
     assert_eq!(
         ["2026-03", "2026-04", "2026-05"].map(|month| total(&rate(&card, month, &[])).0),
         [0, 4_333, 10_000]
@@ -145,7 +146,8 @@ fn credits_last_until_they_are_used_up_and_a_commitment_is_billed_at_its_end() {
     let mut carried = CarryOver::default();
     let months = ["2026-01", "2026-02", "2026-03", "2026-04", "2026-05"]
         .map(|month| amounts(&try_rate(&card, month, &[(Requests, "us", "02", 20)], &mut carried).unwrap()));
-    // 10 of `short` expires unused. By April, 60 of the committed 100 is spent, and 25 of `lasting` remains.
+    // 10 USD of the credit `short` expires unused. By April, 60 of the committed 100 is spent, and 25 of the credit
+    // `lasting` remains.
     let credited = [2_000, -2_000];
     assert_eq!(months, [&credited[..], &credited, &credited, &[2_000, 4_000, -2_500], &[2_000]]);
 }

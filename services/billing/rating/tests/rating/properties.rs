@@ -88,7 +88,8 @@ proptest! {
         prop_assert_eq!(rate_january(&(card_with_price(&price) + &repeated_period(&price, day)), &usage), rate_january(&card_with_price(&price), &usage));
     }
 
-    /// Prices are whole cents here, so nothing is rounded. A price for an unused region forces separate lines.
+    /// Splitting a month into two identically priced periods does not change its total. Prices are whole cents to avoid
+    /// rounding, and a price for an unused region forces separate lines.
     #[test]
     fn a_month_split_at_any_day_sums_to_the_month(price in price(ALL_MODELS, 100), usage in usage(), day in 2..=31u8) {
         let regional_price = "[[period.price]]\nmeter = \"requests\"\nregion = \"ap\"\nunit = \"request\"\nprice = 1";

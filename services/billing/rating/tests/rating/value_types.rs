@@ -6,7 +6,7 @@ use meridian_types::Timestamp;
 #[test]
 fn calendar_matches_jiff() {
     let (mut day, mut jiff_date) = (Month::FIRST.first_day(), jiff::civil::date(1970, 1, 1));
-    // Past 2100, which has no leap day, and 2400, which has one.
+    // Check every day until past the years 2100, which has no leap day, and 2400, which has one.
     for number in 0..160_000 {
         assert_eq!(day.start(), Timestamp(number * 86_400_000));
         assert_eq!((Day::of(day.start()), Day::of(Timestamp(day.end().0 - 1))), (day, day));

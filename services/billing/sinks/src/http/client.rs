@@ -19,7 +19,7 @@ use crate::error::with_causes;
 use crate::outcome::DeliveryError;
 use crate::secret::{Secret, SecretSource};
 
-/// Covers the whole request, as Standard Webhooks recommends.
+/// Timeout for a whole HTTP request, as Standard Webhooks recommends.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Response bodies are truncated after this size.
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
@@ -109,7 +109,7 @@ impl HttpClient {
             let (head, mut body) =
                 response.map_err(|error| format!("{host}: {}", with_causes(&error)))?.into_parts();
             let mut bytes = Vec::new();
-            // The status is valid even if the body is cut off.
+            // Ignore errors while reading the body, because the status is valid even if the body is cut off.
             while bytes.len() < MAX_RESPONSE_BYTES
                 && let Some(Ok(frame)) = body.frame().await
             {

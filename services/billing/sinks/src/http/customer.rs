@@ -50,7 +50,8 @@ impl ServiceMapping {
         format!("{}{meter}", self.prefix)
     }
 
-    /// All three services accept events for a meter that is missing or aggregates them wrongly, and then bill the wrong amount.
+    /// Checks that the service has a summing meter for each exported meter. Stripe, Lago and OpenMeter all accept
+    /// events for a missing or misconfigured meter, and then bill the wrong amount.
     pub(super) fn check_meters(
         &self,
         meters: &[Meter],
@@ -58,7 +59,8 @@ impl ServiceMapping {
     ) -> Result<String, String> {
         let (mut missing, mut problems) = (Vec::new(), Vec::new());
         for name in meters.iter().map(|meter| self.meter_name(*meter)) {
-            // OpenMeter can have several meters for one event type. One that sums is enough.
+            // Take the best matching meter, because OpenMeter can have several for one event type and one that sums is
+            // enough.
             match remote_meters
                 .iter()
                 .filter(|meter| meter.name == name)
@@ -110,7 +112,8 @@ pub(super) struct RemoteMeter {
 }
 
 impl RemoteMeter {
-    /// Reads a service's list. `required` has the dotted path of each setting and the value that it needs; an empty value means unset.
+    /// Parses a billing service's list of meters. `required_settings` pairs each setting's dotted path with the value
+    /// it must have; an empty value means unset.
     pub fn parse_list(list: &Value, name_field: &str, required: &[(&str, &str)]) -> Vec<Self> {
         let read = |meter: &Value| {
             let problems = required.iter().filter_map(|&(path, expected)| {

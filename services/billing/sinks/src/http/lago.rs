@@ -31,7 +31,7 @@ pub(super) async fn send(
 
 /// Lists Lago's first 100 billable metrics.
 pub(super) async fn list_meters(client: &HttpClient) -> Result<Vec<RemoteMeter>, String> {
-    // A recurring metric carries its sum into the next billing period.
+    // `recurring` must be unset, because a recurring metric carries its sum into the next billing period.
     let required = [("aggregation_type", "sum_agg"), ("field_name", "value"), ("recurring", "")];
     let list = client.get("/api/v1/billable_metrics?per_page=100").await?;
     Ok(RemoteMeter::parse_list(&list["billable_metrics"], "code", &required))

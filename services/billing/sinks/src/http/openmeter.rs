@@ -14,7 +14,7 @@ use crate::config::ServiceMapping;
 use crate::outcome::DeliveryError;
 use crate::record::Record;
 
-/// How long OpenMeter may take to store the events of a check.
+/// How long OpenMeter may take to store the test events of the deduplication check.
 const STORE_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -66,7 +66,7 @@ pub(super) async fn check_deduplication(client: &HttpClient, cluster: &str) -> R
     }
     let deadline = Instant::now() + STORE_TIMEOUT;
     while Instant::now() < deadline {
-        // The filter matches part of an id.
+        // One query finds all the test events, because OpenMeter's `id` filter matches part of an id.
         let stored = client.get(&format!("/api/v1/events?id={prefix}")).await.map_err(inconclusive)?;
         let count_stored = |id: &str| {
             stored.as_array().into_iter().flatten().filter(|item| item["event"]["id"] == id).count()

@@ -13,11 +13,11 @@ use crate::record::{Record, UsageEntry, rfc3339};
 
 /// Stripe accepts events up to 35 days old. One hour is reserved for clock skew and retries.
 const MAX_AGE_MS: u64 = (35 * 24 - 1) * 3_600_000;
-/// Stripe accepts timestamps up to five minutes in the future.
+/// How far in the future a meter event may be dated. Stripe allows five minutes, which leaves one minute of margin.
 const MAX_AHEAD_MS: u64 = 4 * 60_000;
 /// Stripe values have at most 15 digits. Byte-seconds can exceed that, and are then split into several events.
 const MAX_VALUE: i128 = 999_999_999_999_999;
-/// The maximum number of events per record. Storing 1 PiB for an hour needs 4,054.
+/// Maximum number of Stripe meter events that one usage record is split into. Storing 1 PiB for an hour needs 4,054.
 const MAX_PARTS: i128 = 100_000;
 
 /// Values in a configured unit have at most this many decimals.
@@ -40,7 +40,7 @@ fn convert(mapping: &ServiceMapping, used: &UsageEntry) -> (i128, u32) {
 pub(super) fn classify(mapping: &ServiceMapping, record: &Record, now: Timestamp) -> Eligibility {
     match mapping.event(record).map(|event| &event.usage.used) {
         Err(eligibility) => eligibility,
-        // Changing the timestamp would bill the usage in another period.
+        // Reject usage that is too old instead of redating it, because Stripe would then bill it in another period.
         Ok(used) if now.0.saturating_sub(used.from.0) > MAX_AGE_MS => Eligibility::Ineligible(format!(
             "Stripe rejects usage older than 35 days, and this usage is from {}; bill this usage \
              manually, or skip it with `since`",
@@ -101,7 +101,7 @@ pub(super) async fn send(
 pub(super) async fn list_meters(client: &HttpClient) -> Result<Vec<RemoteMeter>, String> {
     let required = [
         ("default_aggregation.formula", "sum"),
-        // With a window, Stripe keeps only the last event of each hour or day.
+        // `event_time_window` must be unset, or Stripe keeps only the last event of each hour or day.
         ("event_time_window", ""),
         ("value_settings.event_payload_key", "value"),
         ("customer_mapping.event_payload_key", "stripe_customer_id"),

@@ -58,7 +58,7 @@ impl Dialer {
             SslMode::Prefer => config::SslMode::Prefer,
             SslMode::Require | SslMode::VerifyCa | SslMode::VerifyFull => config::SslMode::Require,
         });
-        // The idle timeout makes the server release the locks of a sink that has disappeared.
+        // The idle-in-transaction timeout makes PostgreSQL release the locks of a sink process that has died.
         settings.options(format!("-c search_path={schema} -c idle_in_transaction_session_timeout=60s"));
         if let Some(password) = &self.password {
             settings.password(password.read()?.reveal());

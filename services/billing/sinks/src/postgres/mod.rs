@@ -18,7 +18,7 @@ use crate::outcome::DeliveryError;
 use crate::position::Position;
 use crate::record::Record;
 
-/// Covers connecting and one transaction.
+/// Timeout for connecting to PostgreSQL and running one transaction.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) struct Postgres {
@@ -30,7 +30,8 @@ pub(crate) struct Postgres {
 
 impl From<tokio_postgres::Error> for DeliveryError {
     fn from(error: tokio_postgres::Error) -> Self {
-        // SQLSTATE classes 22 and 23 are caused by a row's values.
+        // SQLSTATE classes 22 (data exception) and 23 (constraint violation) are caused by a row's values, so retrying
+        // cannot help.
         match error.code().and_then(|state| state.code().get(..2)) {
             Some("22" | "23") => Self::Rejected(with_causes(&error)),
             _ => Self::retryable(with_causes(&error)),
@@ -88,7 +89,7 @@ impl Postgres {
         }
     }
 
-    /// Performs the setup of a run, then rolls it back.
+    /// Checks the database by connecting and creating or migrating the tables in a transaction that is rolled back.
     pub async fn check(&self, cluster: &str) -> Result<String, String> {
         let checked = async {
             let mut connection = self.dialer.connect().await.map_err(DeliveryError::retryable)?;

@@ -5,11 +5,12 @@ use tokio_postgres::{Error, Transaction};
 
 use crate::record::{Body, Record};
 
-/// The SQL that leads to each schema version from the previous one.
+/// The migration scripts. The script at index `n` upgrades the schema from version `n` to `n + 1`.
 const MIGRATIONS: [&str; 1] = [include_str!("version_1.sql")];
 pub(super) const VERSION: i32 = MIGRATIONS.len() as i32;
 
-/// Returns the cluster that owns the tables and their version. `None` if the tables do not exist.
+/// Returns the UUID of the Meridian cluster that owns the tables, and the schema version. `None` if the tables do not
+/// exist.
 pub(super) async fn read_metadata(transaction: &Transaction<'_>) -> Result<Option<(String, i32)>, Error> {
     if !transaction.query_one("SELECT to_regclass('sink') IS NOT NULL", &[]).await?.try_get::<_, bool>(0)? {
         return Ok(None);

@@ -16,7 +16,7 @@ use tokio_postgres::{NoTls, SimpleQueryMessage};
 
 use crate::fixture::API_KEY;
 
-/// PostgreSQL refuses to run as root.
+/// The user that runs PostgreSQL when the tests run as root, because PostgreSQL refuses to run as root.
 const NOBODY_UID: u32 = 65534;
 
 pub struct TestDatabase {
@@ -24,7 +24,7 @@ pub struct TestDatabase {
     bin_dir: PathBuf,
     is_root: bool,
     pub port: u16,
-    /// Tests reserve a TCP port by holding the UDP port of the same number.
+    /// Reserves the TCP `port` against other tests, which all bind the UDP port of the same number first.
     _port_lock: UdpSocket,
     /// The certificate of the CA that signed the server's certificate for 127.0.0.1.
     pub ca: String,

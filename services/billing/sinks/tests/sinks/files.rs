@@ -7,12 +7,12 @@ use crate::fixture::{Fixture, sink_toml, wait_until};
 use crate::stream::FakeStream;
 use crate::webhook::start_webhook;
 
-/// A misplaced secret, which must never appear in an error.
+/// A secret that the tests put in the wrong place, to check that no error message reveals it.
 const SECRET: &str = "hunter2";
 
 #[test]
 fn config_errors_name_sink_and_key() {
-    // These files are only parsed, so no connection is made.
+    // These configurations are only parsed, so the hosts in them are never contacted.
     let hook = |extra: &str| sink_toml("webhook", "https://hook.invalid", extra);
     let database = |extra: &str| {
         format!("[[sink]]\nname = 'db'\nkind = 'postgres'\ndatabase = 'a'\nuser = 'b'\n{extra}")

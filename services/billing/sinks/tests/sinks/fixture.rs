@@ -83,7 +83,7 @@ impl Fixture {
     /// Runs the sinks until `scenario` completes, then drops the run as if it were killed.
     pub async fn run_during(&self, stream: &FakeStream, scenario: impl Future<Output = ()>) {
         tokio::select! {
-            result = self.run(stream, None) => panic!("the run has ended: {result:?}"),
+            result = self.run(stream, None) => panic!("the sinks stopped before the scenario finished: {result:?}"),
             () = scenario => {}
         }
     }

@@ -31,11 +31,11 @@ pub struct MockState {
     pub loses_response: bool,
     /// Requests that contain this text are rejected.
     pub rejected_text: Option<&'static str>,
-    /// Overrides settings of the listed meter.
+    /// JSON fields that override the defaults of the meter that the mock's list-meters endpoint returns.
     pub meter_settings: Value,
     /// Disables deduplication, like OpenMeter's default configuration.
     pub keeps_duplicates: bool,
-    /// The events of `sink check`, as OpenMeter lists them.
+    /// The test events sent by `meridian sink check`, in the format of OpenMeter's list-events response.
     pub probes: Vec<Value>,
 }
 
@@ -74,7 +74,7 @@ impl MockService {
         self.state().accepted.len()
     }
 
-    /// Sums the numeric strings at `pointer` in the accepted events.
+    /// Sums one field over all accepted events. `pointer` is the JSON pointer to the field, a numeric string.
     pub fn sum(&self, pointer: &str) -> i128 {
         let number = |event: &Value| Some(event.pointer(pointer)?.as_str().unwrap().parse::<i128>().unwrap());
         self.state().accepted.values().filter_map(number).sum()

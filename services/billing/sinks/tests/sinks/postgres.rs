@@ -69,7 +69,7 @@ async fn each_record_is_in_the_tables_once_whatever_is_lost() {
         "the database knows where it is"
     );
 
-    // Simulate restoring a backup, except that one newer row remains.
+    // Simulate restoring the database from a backup: rewind the position and delete all newer rows but one.
     database
         .query(&format!(
             "DELETE FROM usage WHERE quantity IN (10, 100); UPDATE sink SET position = '{backup}'"

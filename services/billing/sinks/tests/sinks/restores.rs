@@ -46,11 +46,13 @@ async fn late_frames_from_before_restore_become_adjustments() {
     stream.add_window(US, 0, &[(SHOP, 1)]);
     stream.add_window(US_RESTORED, 1, &[(SHOP, 20)]);
     fixture.run_once(&stream).await;
-    // These frames survived in another region. They seal a window that the new incarnation has also sealed.
+    // Frames from before the restore arrive late from another region. They seal a usage window that the restored
+    // region has also sealed.
     stream.add_window(US, 1, &[(SHOP, 300), (LAB, 4000)]);
     hook.state().down_after = Some(3);
     fixture.run_expecting_failure(&stream).await;
-    // The run stopped between the two adjustments, and both lanes grow before the next run.
+    // The outage stopped the sink between two adjustments. Add usage to the old and the restored lane before it
+    // resumes.
     stream.report_egress(US, 2, &[(LAB, 50_000)]);
     stream.add_window(US_RESTORED, 2, &[(SHOP, 600_000)]);
     hook.state().down_after = None;

@@ -8,8 +8,8 @@ use crate::stream::{DAY, FakeStream, LAB, SHOP, STRAY, US};
 
 const STRIPE_VALUE_POINTER: &str = "/payload[value]";
 
-/// Starts a mock of each service. Returns its kind, the mock, the JSON pointer to an event's value, and the customer
-/// field with its expected value.
+/// Starts the Stripe, Lago and OpenMeter mocks. Each tuple has the sink kind, the mock, the JSON pointer to an event's
+/// value, and the name and expected value of the customer field.
 async fn start_services() -> [(&'static str, MockService, &'static str, (&'static str, &'static str)); 3] {
     [
         (
@@ -63,7 +63,7 @@ async fn check_detects_wrong_key_and_missing_meters() {
         assert!(fixture.check(&stream).await.is_ok(), "{kind}");
         assert!(service.count() == 0 && !fixture.path("sinks.state").exists());
 
-        // The mocks echo the key that they receive.
+        // The mocks echo a wrong API key in their errors, so this checks that the sink redacts it.
         fixture.write("key", &format!("{API_KEY}_revoked"));
         let messages = [
             fixture.check(&stream).await.unwrap_err(),

@@ -25,7 +25,7 @@ pub const HOSTILE_NAME: &str = "Ä'); DROP TABLE usage; -- \"<b>\0";
 
 pub struct FakeStream {
     pub cluster: String,
-    /// The start of window 0, in Unix milliseconds.
+    /// The start of the first usage window, in Unix milliseconds.
     pub start: u64,
     pub lanes: RefCell<BTreeMap<Origin, Vec<Bytes>>>,
     pub frames_read: Cell<usize>,
@@ -70,7 +70,7 @@ impl FakeStream {
         self.lanes.borrow_mut().entry(origin).or_default().push(value.into());
     }
 
-    /// Appends a fact to eu's lane, which is read after that of us.
+    /// Appends a billing fact to the lane of region `eu`, which sinks read after the lane of `us`.
     fn add_fact(&self, fact: Fact) {
         self.fact_count.set(self.fact_count.get() + 1);
         let fact = v1::BillingFact { number: self.fact_count.get(), at_ms: self.start, fact: Some(fact) };
@@ -98,7 +98,7 @@ impl FakeStream {
         self.add_fact(Fact::Organisation(acme));
     }
 
-    /// Creates a second organisation, which has the tenant stray.
+    /// Creates the organisation `newcomer`, which owns the previously unassigned tenant `stray`.
     pub fn adopt_stray(&self) {
         let labels =
             ["stripe-customer", "lago-subscription"].map(|key| (key.to_owned(), "newcomer".to_owned()));
@@ -130,7 +130,7 @@ impl FakeStream {
         self.push(origin, Frame::Counts(counts));
     }
 
-    /// Seals all windows before this one.
+    /// Seals (finalises) all usage windows before `window_index`.
     pub fn seal(&self, origin: Origin, window: u64) {
         let through_ms = self.start + window * WINDOW;
         let seal = v1::WindowSeal {

@@ -72,7 +72,7 @@ async fn day_long_outage_blocks_no_other_sink_and_loses_nothing() {
     let fixture =
         Fixture::new(&(sink_toml("webhook", &hook.url, "") + &sink_toml("openmeter", &other.url, "")));
     let stream = FakeStream::new();
-    // The receiver goes down between two records of one frame.
+    // The webhook goes down after one record, so in the middle of a usage frame that yields two.
     hook.state().down_after = Some(1);
     let day = async {
         for hour in 0..24 {

@@ -108,7 +108,7 @@ fn incremental_backup_verifies_and_restores() {
         "{limited_backup}"
     );
 
-    // Streams that the key cannot see survive pruning, but the backup is reported as incomplete.
+    // Pruning keeps the streams that the API key can no longer read, but the new backup is reported as incomplete.
     user.run_ok(&format!("grant delete service:billing consumer cluster {cluster}"));
     user.run_ok(&format!("grant create service:billing consumer shop/* {cluster}"));
     let error = user.run_err(&format!("backup create theirs --api-key-file billing.key {us}"));
@@ -145,7 +145,7 @@ fn incremental_backup_verifies_and_restores() {
     );
     assert_eq!(list_packs(&backups).len(), stored.len() + 1);
 
-    // Restore under another name, then resume with the rest.
+    // Restore backup 1 under another stream name, then restore the latest backup to add the remaining events.
     let all_events = read_events(&user, "orders", &us);
     let restore = format!("backup restore backups --stream orders --as again --json {us}");
     let restored = json(&user.run_ok(&format!("{restore} --backup 1")));

@@ -8,7 +8,7 @@ use tempfile::TempDir;
 use super::backup::{json, publish};
 use super::{DevCluster, User, clock};
 
-/// A cent for each byte, so that a few events cost something.
+/// A rate card that charges one cent per ingress byte, so that even a few events have a non-zero cost.
 const CARD: &str = r#"currency = "EUR"
 
 [[period]]
@@ -195,7 +195,7 @@ fn an_invoice_is_sealed_replayed_explained_and_corrected() {
     operator.assert_exit("rate-card apply list dearer.toml", 3, "MONTH_SEALED");
     assert!(operator.run_ok("audit").contains("SealInvoices"));
 
-    // A backup has the usage and the invoices, and a new cluster continues their numbers.
+    // A backup contains the usage and the invoices, and a cluster restored from it continues the invoice numbering.
     let backups = operator.user.0.path().join("backups").display().to_string();
     operator.run_ok(&format!("backup create {backups} --region us"));
     let invoice = operator.run_json("invoice show INV-000001");

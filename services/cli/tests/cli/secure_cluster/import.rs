@@ -69,7 +69,7 @@ fn imports_topic_and_group_exactly_once_despite_restarts() {
     );
     assert!(!user.run_ok(&format!("stream list {us}")).contains("copy"));
 
-    // A second import takes over from the first. After it is killed, the next one resumes.
+    // A second import takes over from the first. After the second is killed, a third resumes where it stopped.
     let mut first =
         user.command(&import).stdout(std::fs::File::create(home.join("first")).unwrap()).spawn().unwrap();
     wait_until("the first has caught up", || contents("first").contains("publishers_can_switch"));
@@ -124,7 +124,8 @@ fn imports_topic_and_group_exactly_once_despite_restarts() {
     wait_until("it ends", || idle.try_wait().unwrap().is_some());
     assert!(String::from_utf8(idle.wait_with_output().unwrap().stderr).unwrap().contains("was deleted"));
 
-    // Deleted events are reported even if the partition was empty at the previous import.
+    // The import reports events that the source deleted before they were copied, even if the partition was empty at
+    // the previous import.
     user.run_ok(&format!("stream create late {us}"));
     let late = format!("{kafka} --command-config good --topic late --rename late=later --until-caught-up");
     user.run_ok(&late);

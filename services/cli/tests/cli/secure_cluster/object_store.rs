@@ -74,7 +74,8 @@ impl Store {
         store
     }
 
-    /// The status line of the response. SeaweedFS sometimes leaves the connection open for two minutes, so this does not read to the end.
+    /// Sends an HTTP request and returns only the response's status line, because SeaweedFS may keep the connection
+    /// open for two minutes.
     fn request(&self, port: u16, request: &str) -> Option<String> {
         let mut stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
         stream.write_all(request.as_bytes()).ok()?;

@@ -7,11 +7,11 @@ use std::process::Command;
 use crate::common::raw_batch;
 use meridian_batch::{BatchError, Codec, Limits, validate};
 
-/// Set in the child process that runs the test alone.
+/// The environment variable that marks the child process in which the test runs alone.
 const CHILD_ENV: &str = "MERIDIAN_TEST_ISOLATED";
 const GIB: u64 = 1 << 30;
 const LIMITS: Limits = Limits::DEFAULT;
-/// Allows for the records, the decoder's window, and the overhead of growing and reading them.
+/// The memory that rejecting a bomb may use: enough for the capped records, the decoder's window and buffer growth.
 const MAX_MEMORY_GROWTH: u64 = 40 << 20;
 
 fn proc_status_bytes(field: &str) -> u64 {
@@ -52,7 +52,7 @@ fn zstd() -> Vec<u8> {
     encoder.finish().unwrap()
 }
 
-/// Snappy compresses at most 20:1, so 128 MiB is about the most that fits in a batch.
+/// Builds a Snappy bomb of only 128 MiB, because Snappy compresses at most 20:1 and the result must fit in a batch.
 fn snappy() -> Vec<u8> {
     let mut block = snap::raw::Encoder::new().compress_vec(&vec![0; 1 << 20]).unwrap();
     block.splice(..0, (block.len() as u32).to_be_bytes());
@@ -62,7 +62,7 @@ fn snappy() -> Vec<u8> {
 #[test]
 fn bombs_and_lying_lengths_take_no_memory() {
     use lz4_flex::frame::BlockSize;
-    // Memory is measured for the whole process, so the test runs in its own.
+    // Rerun this test alone in a child process, because memory is measured for the whole process.
     if std::env::var_os(CHILD_ENV).is_none() {
         let output = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "bombs::bombs_and_lying_lengths_take_no_memory"])
@@ -115,7 +115,7 @@ fn bombs_and_lying_lengths_take_no_memory() {
                 "{codec}: {error:?}"
             );
         }
-        // Maximal counts, sizes and lengths cause no allocation either.
+        // Records that declare huge counts or lengths must not cause allocations either.
         for records in [&[0xfe, 0xff, 0xff, 0xff, 0x0f][..], &[12, 0, 0, 0, 1, 0xfe, 0xff, 0xff, 0xff, 0x0f]]
         {
             assert!(validate(&raw_batch(0, LIMITS.events as i32, records), &LIMITS).is_err());

@@ -17,7 +17,7 @@ fn rejection(batch: &[u8]) -> BatchError {
     error
 }
 
-/// Returns the error for a one-event batch with `field` written at `offset`.
+/// Returns the error for a one-event batch with `field` written at `byte_offset`.
 fn error_with_field(offset: usize, field: &[u8]) -> BatchError {
     let mut batch = raw_batch(0, 1, &MINIMAL_RECORD);
     batch[offset..offset + field.len()].copy_from_slice(field);
@@ -121,7 +121,8 @@ fn validates_producer_fields() {
     {
         assert_eq!(rejection(&fields(id, epoch, sequence)), BatchError::Producer { id, epoch, sequence });
     }
-    // kafkajs writes epoch 0 where there is no producer; franz-go and sarama write sequences.
+    // Without a producer id, any epoch and sequence are accepted, because kafkajs writes epoch 0, and franz-go and
+    // sarama write sequences.
     for (epoch, sequence) in [(-1, -1), (-1, 0), (-1, 7), (0, 0), (0, -1)] {
         let info = validate(&fields(-1, epoch, sequence), &Limits::DEFAULT).unwrap();
         assert_eq!(info.producer, None);
@@ -162,7 +163,7 @@ fn rejects_invalid_lengths() {
     assert_eq!(record_fault(&[0xff, 0xff, 0xff, 0xff, 0x0f]), Negative { field: "length", length: i32::MIN });
     assert_eq!(record_fault(&[0xff, 0xff, 0xff, 0xff, 0x1f]), Varint("length"));
     assert_eq!(record_fault(&[0x80, 0x80, 0x80, 0x80, 0x80, 0x01]), Varint("length"));
-    // A length that ends before the last field, and one that leaves something after it.
+    // Test a record length that ends before the last field, and one that leaves a trailing byte.
     assert_eq!(record_fault(&length_prefixed(&[0, 0, 0, 1, 1])), CutShort("count of headers"));
     assert_eq!(record_fault(&length_prefixed(&[0, 0, 0, 1, 1, 0, 9])), Tail(1));
     assert_eq!(record_fault(&length_prefixed(&[1, 0, 0, 1, 1, 0])), RecordFault::Attributes(1));

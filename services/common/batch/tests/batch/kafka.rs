@@ -45,7 +45,7 @@ fn kafka_encode(codec: Codec, records: &[KafkaRecord]) -> Bytes {
     bytes.freeze()
 }
 
-/// `kafka-protocol` stores headers in a map, so their keys must be unique.
+/// Makes header keys unique, because `kafka-protocol` stores headers in a map.
 fn with_unique_header_keys(mut events: Vec<Event>) -> Vec<Event> {
     for event in &mut events {
         for (i, header) in event.headers.iter_mut().enumerate() {

@@ -125,7 +125,7 @@ fn rejects_truncated_or_extended_batches() {
                 matches!(result, Err(BatchError::CutShort { .. } | BatchError::Length { .. })),
                 "{codec} {len}: {result:?}"
             );
-            // The same truncation with the length and CRC corrected.
+            // The truncated batch must also be rejected after its length and CRC are corrected.
             if len >= HEADER_BYTES {
                 let mut cut = batch[..len].to_vec();
                 seal(&mut cut);

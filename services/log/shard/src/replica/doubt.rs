@@ -21,7 +21,7 @@ use meridian_types::{LeaderEpoch, Seq};
 use super::{Replica, Role, ShardKind};
 use crate::Effect;
 
-/// The first seq that is in doubt, and the progress of recovery.
+/// Records that damage may have destroyed the log's frames from some seq on, and how far recovery has got.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Doubt {
     from: Seq,
@@ -32,7 +32,7 @@ pub(super) struct Doubt {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// The doubt is not persisted yet. The damage in the volume still implies it.
+    /// The doubt is not persisted yet, but recovery would find the same damage again after a restart.
     Unwritten,
     /// The doubt record has been submitted to the volume.
     Written,
@@ -58,7 +58,8 @@ impl Replica {
         self.doubt.map(|doubt| doubt.from)
     }
 
-    /// Returns the doubt to write with every frame, so that losing a single round cannot lose the doubt record.
+    /// Returns the first seq in doubt, if it must be written again with every frame, so that losing one write round
+    /// cannot lose it.
     pub fn doubt_to_write(&self) -> Option<Seq> {
         self.doubt.filter(|doubt| doubt.stage == Stage::Written).map(|doubt| doubt.from)
     }
@@ -72,7 +73,8 @@ impl Replica {
         !self.promise_maybe_lost && self.doubt.is_none_or(|doubt| doubt.knows_latest_epoch)
     }
 
-    /// Promises and persists the latest epoch again. Any lost promise was for this epoch or an earlier one.
+    /// Promises the latest epoch that placement has started, and persists the promise. This covers any lost promise,
+    /// because none can be higher.
     pub(super) fn on_latest_epoch(&mut self, epoch: LeaderEpoch, never_led: bool, out: &mut Vec<Effect>) {
         let was_maybe_lost = std::mem::take(&mut self.promise_maybe_lost);
         let Some(doubt) = &mut self.doubt else {
@@ -82,7 +84,8 @@ impl Replica {
             return;
         };
         doubt.knows_latest_epoch = true;
-        // A mirror may still have lost frames that were written under another placement group.
+        // A shard that never had a leader cannot have lost frames. Mirrors are excluded, because they may have been
+        // written under another placement group.
         if never_led && self.kind == ShardKind::Origin && self.end().seq == Seq::ZERO {
             self.discard_doubtful_frames(out);
         }
@@ -100,7 +103,8 @@ impl Replica {
         }
     }
 
-    /// Persists the doubt and truncates everything after the last good frame, before the replica first follows.
+    /// Records in the volume that frames may be missing, and truncates everything after the last good frame. Called
+    /// before the replica first follows a leader.
     pub(super) fn persist_doubt(&mut self, out: &mut Vec<Effect>) {
         if let Some(doubt) = self.doubt.as_mut().filter(|doubt| doubt.stage == Stage::Unwritten) {
             doubt.stage = Stage::Written;
@@ -119,7 +123,8 @@ impl Replica {
         }
     }
 
-    /// Starts to clear the doubt once no frame can be missing.
+    /// Writes the record that ends the doubt, once this follower has caught up with its leader and so cannot lack
+    /// frames.
     pub(super) fn clear_doubt_if_caught_up(&mut self, out: &mut Vec<Effect>) {
         let is_follower = matches!(self.role, Role::Follower(_));
         let caught_up = is_follower && self.has_caught_up();
@@ -131,7 +136,7 @@ impl Replica {
         }
     }
 
-    /// Ends the doubt after the clearing record is synced.
+    /// Marks the log as trustworthy again, once the record that ends the doubt is synced.
     pub(super) fn on_doubt_cleared(&mut self) {
         self.doubt = self.doubt.filter(|doubt| doubt.stage != Stage::Clearing);
     }

@@ -173,7 +173,8 @@ impl SimCluster {
             self.coverage.elected += 1;
             self.coverage.led_after_doubt += u64::from(self.ever_doubted[index]);
         }
-        // A nested step can run before the outer step's appends are executed, so limit the check to the log.
+        // Check only the frames already in `node.log`, because a nested step can run before the outer step's appends
+        // are executed.
         let committed = node.log.len().min(node.replica.marks().committed.0 as usize);
         for i in 0..committed {
             let chain = node.log[i].header.chain;

@@ -20,8 +20,8 @@ pub(super) struct Follower {
     reported_seq: Seq,
     /// The highest committed mark received from the leader.
     leader_committed: Seq,
-    /// The leader's log end when the logs first matched in this epoch and boot. Any counted frame that this node may
-    /// have lost is at or below it.
+    /// The leader's last seq when the logs first matched in this epoch and boot. Once the follower reaches it, it has
+    /// every frame that it may have lost.
     pub catch_up_target: Option<Seq>,
 }
 
@@ -76,8 +76,8 @@ impl Replica {
         }
     }
 
-    /// Probes again when the leader announces itself: it ignored probes sent before it led, or its response was lost
-    /// with a connection. A follower that was matched by frames alone also still needs the leader's log end.
+    /// Probes again when the leader announces itself, because earlier probes or their responses may have been lost. A
+    /// matched follower does so too if it does not know the leader's log end yet.
     pub(super) fn on_new_leader(&mut self, leader: NodeId, epoch: LeaderEpoch, out: &mut Vec<Effect>) {
         if let Role::Follower(follower) = &self.role
             && (follower.leader, follower.epoch) == (leader, epoch)
@@ -126,8 +126,8 @@ impl Replica {
                 let newest = self.log.newest(leader_point.seq.min(probed.seq.prev()), leader_point.epoch);
                 newest.filter(|point| point.seq >= self.marks.committed)
             }
-            // A mirror has only frames that its origin committed. A shorter leader is merely behind, and any other
-            // difference is a fault.
+            // A mirror has only frames that its origin committed, so a leader with a shorter log is merely behind. Any
+            // other mismatch is a fault.
             ShardKind::Mirror if leader_point.seq < probed.seq => match self.log.point(leader_point.seq) {
                 None => return self.report_applied(out),
                 next => next,
@@ -136,7 +136,8 @@ impl Replica {
         };
         match next {
             Some(next) => self.probe(next, out),
-            // The leader may have dropped the frame to compare. A committed point needs no comparison, so probe that.
+            // Fall back to the last committed frame, because the leader accepts it without comparison even if it has
+            // deleted that frame.
             None if self.kind == ShardKind::Origin && probed.seq > self.marks.committed => {
                 let committed = self.log.point(self.marks.committed).unwrap_or(self.log.base());
                 self.probe(committed, out);
@@ -170,8 +171,8 @@ impl Replica {
         {
             follower.catch_up_target = follower.catch_up_target.or(end);
             if follower.state == State::Matched {
-                // Frames already answered this probe. Report again, because the leader may have reset this node's
-                // flushed mark.
+                // The logs were already matched by frames that overtook this response. Report the flushed seq again,
+                // because the probe may have made the leader forget it.
                 self.report_flushed(true, out);
                 return self.clear_doubt_if_caught_up(out);
             }

@@ -95,7 +95,7 @@ impl Node {
     }
 }
 
-/// Delivers messages until none are left. Messages to or from nodes that are not in `connected` are dropped.
+/// Delivers messages until none are left. Messages to or from nodes that are not in `connected_nodes` are dropped.
 fn deliver_all(nodes: &mut [Node; 3], connected: &[u32]) {
     for _ in 0..100 {
         let mut quiet = true;
@@ -337,7 +337,7 @@ fn longer_mirror_follower_is_not_truncated() {
     assert_eq!(nodes[0].volume, nodes[1].volume);
 }
 
-/// A new replica set with an empty majority may elect an empty leader, while another replica has the only applied
+/// A mirror's new replica set may elect a leader with an empty log, which must step down if another member has applied
 /// frames.
 #[test]
 fn mirror_leader_yields_to_member_with_more_applied() {
@@ -481,7 +481,7 @@ fn keeps_frames_and_marks_that_overtake_probe_response() {
     assert_eq!((marks.appended, marks.committed, marks.applied), (Seq(2), Seq(2), Seq(2)));
 }
 
-/// Restarts node 3 without its promise and without the frames after `surviving`.
+/// Restarts node 3 without its election promise, and with only the first `surviving_frames` frames.
 fn damage_third_node(nodes: &mut [Node; 3], surviving: usize) {
     let volume: Vec<Frame> = nodes[2].volume[..surviving].to_vec();
     nodes[2] = Node::new(3, ShardKind::Origin);
@@ -514,8 +514,8 @@ fn damaged_replica_needs_latest_epoch_to_follow() {
     assert_eq!(nodes[2].volume, nodes[1].volume);
 }
 
-/// The log is intact, so once the replica knows the latest epoch it counts in elections again, and can lead as the sole
-/// replica.
+/// A replica that lost only its promise has an intact log, so it takes part in elections again once it knows the latest
+/// epoch.
 #[test]
 fn replica_with_lost_promise_defers_fence_until_latest_epoch() {
     let mut nodes = cluster_with_commits(3);
@@ -642,7 +642,8 @@ fn rejoining_replica_is_caught_up_after_applying_missed_frames() {
     assert!(nodes[2].replica.is_caught_up());
 }
 
-/// The leader may have dropped the frame by then, and so be unable to compare it.
+/// A probe marks frames received from the leader as trusted, because the leader may have deleted them and be unable to
+/// compare.
 #[test]
 fn probe_after_reconnect_trusts_frames_from_leader() {
     let mut nodes = cluster_with_commits(1);

@@ -55,7 +55,7 @@ pub(super) struct Leader {
     /// It is rebuilt in each epoch, so a truncation never has to roll it back.
     pub producers: ProducerCache,
     inherited: BTreeMap<ProducerKey, Vec<InheritedBatch>>,
-    /// Sorted by seq.
+    /// Publishes that wait for their frames to commit, sorted by seq.
     pending_acks: VecDeque<PendingAck>,
     /// Retries whose original batch is not committed yet. The list is short and unordered.
     pending_duplicates: Vec<PendingAck>,
@@ -68,7 +68,7 @@ pub(super) struct Leader {
 }
 
 impl Leader {
-    /// See [`Replica::load_producer`].
+    /// Caches a producer's state from the index, plus its unapplied batches from earlier leaders.
     pub fn load_producer(
         &mut self,
         key: ProducerKey,
@@ -98,7 +98,8 @@ impl Leader {
     pub fn evict_applied(&mut self, applied: Seq) {
         self.producers.evict(applied);
         if applied >= self.first_seq {
-            // Either `first_seq` is above all inherited batches, or they are all applied.
+            // Forget the batches inherited from earlier leaders once they are applied, because the index then covers
+            // them.
             self.inherited.retain(|_, batches| batches.iter().any(|batch| batch.position.1 > applied));
         }
     }
@@ -204,7 +205,7 @@ impl Replica {
                         hlc: original.hlc,
                         duplicate: true,
                     };
-                    // Never acknowledge a duplicate before its original has committed (fault 17).
+                    // Never acknowledge a retried batch before the original batch has committed.
                     if invariants::may_acknowledge_duplicate(original.seq, committed) {
                         out.push(Effect::Ack { request, ack });
                     } else {
@@ -212,7 +213,7 @@ impl Replica {
                     }
                     return;
                 }
-                // An earlier incarnation no longer writes, so all its frames are committed.
+                // Acknowledge immediately, because all frames of an earlier incarnation are committed.
                 SequenceCheck::DuplicateInPast(origin, RecentBatch { base_offset, seq, hlc, .. }) => {
                     let lane = Lane { origin, ..lane };
                     let ack = Ack { lane, base_offset, seq, hlc, duplicate: true };
@@ -271,7 +272,8 @@ impl Replica {
         self.confirm(request, Effect::Reject { request, reason: rejection }, out);
     }
 
-    /// Appends a frame of rows that belongs to no lane. It is acknowledged like a batch.
+    /// Appends a frame of state rows (such as consumer group state), which belongs to no lane. It is acknowledged like
+    /// a batch.
     pub(super) fn store_rows(&mut self, rows: StoreRows, now: Timestamp, out: &mut Vec<Effect>) {
         let StoreRows { request, tenant, payload } = rows;
         let is_ready = self.is_ready() && self.kind == ShardKind::Origin;
@@ -399,8 +401,9 @@ impl Replica {
         let Role::Leader(leader) = &mut self.role else { return };
         let is_current = leader.epoch == epoch && leader.majority.set().version == set;
         if is_current && self.kind == ShardKind::Mirror && leader.majority.tracker_for(node).is_none() {
-            // The node has applied more than this leader has. After placement is bootstrapped again, a majority may be
-            // empty and that node may have the only copy, so it must lead. A learner first has to become a member.
+            // An unmatched node reports a flush only if it had applied more than this leader. If it is still ahead, it
+            // may have the only copy, so step down to let it lead. A learner cannot lead, so just remember its
+            // position.
             if seq <= end {
                 return out.push(Effect::Send { to: node, message: Message::NewLeader { epoch } });
             }

@@ -94,7 +94,7 @@ impl Log {
             return out_of_order("its log epoch decreases");
         }
         if header.log_epoch == LogEpoch(u32::MAX) {
-            // No later epoch could follow it.
+            // Reject the maximum epoch, because no later leader could follow it.
             return out_of_order("its log epoch is the maximum value");
         }
         if header.hlc <= hlc {
@@ -104,7 +104,8 @@ impl Log {
             if header.base_offset != self.next_offset((header.stream, header.partition)) {
                 return out_of_order("its base offset is not the lane's next offset");
             }
-            // The index rejects such a frame, which would crash the process at every start.
+            // Reject an empty or overflowing event count here, because the index would reject it and crash the process
+            // at every start.
             if header.events == 0 || header.base_offset.0.checked_add(u64::from(header.events)).is_none() {
                 return out_of_order("its event count is invalid");
             }

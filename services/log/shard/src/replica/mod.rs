@@ -47,7 +47,7 @@ pub struct Recovery {
     pub applied: Option<AppliedMark>,
     /// The next offset of each lane, as of the applied mark.
     pub lanes: BTreeMap<(StreamId, Partition), Offset>,
-    /// The highest promise found in the volume.
+    /// The highest epoch that the replica has promised not to act below, as recorded in the volume.
     pub promised: LeaderEpoch,
 }
 
@@ -70,18 +70,18 @@ pub struct Replica {
     promised: LeaderEpoch,
     /// The highest promised epoch that is synced to the volume.
     synced_promise: LeaderEpoch,
-    /// Whether a fence for `promised` is waiting for its response.
+    /// Whether an election's fence request for `promised_epoch` still awaits its response.
     fence_pending: bool,
-    /// An election to act on once the promise for its epoch is synced.
+    /// An election result that is deferred until the promise for its epoch is synced to the volume.
     pending_election: Option<Election>,
     /// The last epoch in which this replica led. It never leads twice in one epoch.
     last_led_epoch: LeaderEpoch,
     /// The last epoch in which this replica led or followed.
     last_active_epoch: LeaderEpoch,
-    /// Counter that numbers the probes.
+    /// The number of the last probe (a follower's query for where its log matches the leader's).
     probe_attempts: u32,
-    /// Nodes that probed this replica for an epoch before it became that epoch's leader. Replicas learn of an election
-    /// in any order.
+    /// Nodes that probed this replica for an epoch before it learnt that it leads that epoch. They are notified once it
+    /// does.
     early_probes: BTreeMap<NodeId, LeaderEpoch>,
     log: Log,
     marks: Marks,
@@ -89,9 +89,10 @@ pub struct Replica {
     producer_cache_size: usize,
     /// Set while damage may have destroyed the end of the log.
     doubt: Option<Doubt>,
-    /// Whether damage may hide a promise of this replica. See `doubt.rs`.
+    /// Whether damage may have destroyed the record of an election promise. See `doubt.rs`.
     promise_maybe_lost: bool,
-    /// The highest fence that is deferred until the lost promise is restored.
+    /// The highest fence epoch that was received while a promise may be lost. It is answered once placement reports the
+    /// latest epoch.
     deferred_fence: Option<LeaderEpoch>,
     faulted: bool,
 }
@@ -123,7 +124,8 @@ impl Replica {
             pending_election: None,
             last_led_epoch: LeaderEpoch(0),
             last_active_epoch: LeaderEpoch(0),
-            // Derive the counter from the boot, because a response to a probe from an earlier boot may arrive late.
+            // Start from the boot count, so that a late response to a probe of an earlier boot cannot match a new
+            // probe.
             probe_attempts: (boot.0 as u32).wrapping_sub(1) << 16,
             early_probes: BTreeMap::new(),
             log: Log::new(shard, base, recovery.lanes),
@@ -154,8 +156,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Raises the promise to the log's last epoch. A frame is accepted only after its epoch was promised, but damage
-    /// may hide the promise record.
+    /// Raises the promised epoch to that of the log's last frame, in case damage destroyed the promise record. This is
+    /// valid because a frame is accepted only after its epoch was promised.
     fn restore_promise_from_log(&mut self) {
         if self.kind == ShardKind::Origin {
             let log_epoch = LeaderEpoch(self.log.end().point.epoch.0);
@@ -169,8 +171,8 @@ impl Replica {
         matches!(&self.role, Role::Leader(leader) if !leader.producers.contains(stream, partition, id))
     }
 
-    /// Loads a producer's state from the index, as of the applied mark. `past` is its state in the same shard of an
-    /// earlier incarnation, if any.
+    /// Loads a producer's state from the index, as of the applied mark. `past_state` is its state in the same shard of
+    /// an earlier incarnation, if any.
     pub fn load_producer(
         &mut self,
         stream: StreamId,
@@ -316,8 +318,8 @@ impl Replica {
             self.fence_pending = true;
         } else if epoch < self.promised || epoch <= self.last_active_epoch || !matches!(self.role, Role::Idle)
         {
-            // If the replica has led or followed in this epoch, its log end has changed since the promise and may not
-            // be synced.
+            // Reject a stale fence, and also one for an epoch in which the replica has led or followed, because its
+            // log end may then not be synced.
             let promised = self.promised;
             out.push(Effect::RespondToFence(FenceResponse::Rejected { epoch, promised }));
         } else if self.synced_promise == epoch {
@@ -356,7 +358,8 @@ impl Replica {
         if epoch != self.promised {
             return;
         }
-        // Evaluate the fence again: a replica that was removed meanwhile has truncated its log, and must reject it.
+        // Evaluate the pending fence request again, because the replica may have been removed and truncated its log
+        // meanwhile.
         if std::mem::take(&mut self.fence_pending) {
             self.on_fence(epoch, out);
         }
@@ -365,8 +368,8 @@ impl Replica {
         }
     }
 
-    /// Reports the log end. It is durable, because everything queued before the promise was synced with it, and nothing
-    /// was queued since.
+    /// Answers the fence request with the log end. That end is durable, because all earlier writes were synced with the
+    /// promise and none followed.
     fn respond_to_fence(&mut self, out: &mut Vec<Effect>) {
         self.fence_pending = false;
         let doubt_from = self.doubt_from();
@@ -384,8 +387,7 @@ impl Replica {
             return;
         }
         if leader == self.local_node {
-            // A mirror in doubt may lead if placement elects it, because it can fetch lost frames from the origin
-            // again.
+            // A mirror that may have lost frames can still lead, because it can fetch them from the origin again.
             let may_lead = self.doubt.is_none() || self.kind == ShardKind::Mirror;
             if epoch == self.synced_promise && boot == self.boot && self.last_led_epoch < epoch && may_lead {
                 (self.last_led_epoch, self.last_active_epoch) = (epoch, epoch);
@@ -434,7 +436,7 @@ impl Replica {
             Message::Committed { epoch, seq } => self.on_committed(epoch, seq, out),
             Message::Confirm { epoch, round } => self.on_confirm(node, epoch, round, out),
             Message::Fenced { promised } => {
-                // The current epoch is over. Placement announces the next leader.
+                // Step down if the sender has promised a higher epoch. Placement announces the next leader.
                 let current = self.leader_epoch().or(self.following().map(|(_, epoch)| epoch));
                 if current.is_some_and(|epoch| epoch < promised) {
                     self.step_down(out);
@@ -463,8 +465,8 @@ impl Replica {
         seq <= if is_probing { self.marks.committed.min(self.end().seq) } else { self.end().seq }
     }
 
-    /// Returns whether the log may skip dropped frames in `epoch`. `None` means not yet: earlier frames are still
-    /// unapplied, or the log is not matched with the leader's.
+    /// Returns whether a checkpoint received in `epoch` may be installed, skipping the frames that it replaces. `None`
+    /// means not yet: earlier frames are unapplied, or the log is not matched with the leader's.
     pub fn may_skip(&self, epoch: LeaderEpoch) -> Option<bool> {
         let is_matched = match &self.role {
             Role::Leader(leader) if leader.epoch == epoch && self.kind == ShardKind::Mirror => true,
@@ -478,7 +480,8 @@ impl Replica {
         self.marks.applied == self.marks.appended
     }
 
-    /// Advances the log past a dropped run. The run was committed at its source, and its checkpoint is stored locally.
+    /// Advances the log past frames that the sender had already deleted. They were committed, and the checkpoint that
+    /// replaces them is stored locally.
     fn skip(&mut self, run: &DroppedRun, out: &mut Vec<Effect>) {
         let mark = run.end();
         if !self.is_all_applied() || mark.seq <= self.marks.applied {

@@ -28,7 +28,8 @@ impl Replica {
         }
         // The log end is about to change, so any fence for this epoch must be rejected from now on.
         self.last_active_epoch = epoch;
-        // A mirror truncates too. Applied frames count as held by the region, but nobody can fetch them from outside the replica set.
+        // Truncate on a mirror too, instead of applying. Applied frames count as stored by the region, but cannot be
+        // fetched from a node outside the replica set.
         let last = self.log.point(self.marks.committed).unwrap_or_else(|| self.log.base());
         if last.seq < self.marks.appended {
             self.log.truncate(last.seq);

@@ -277,7 +277,8 @@ fn producer_continues_sequence_in_new_partition() {
     assert_eq!(rejections(&fixture.step(keyed_publish(4, Some((7, 8)), 8, true))), [hole]);
 }
 
-/// After a rejection the client publishes the batch elsewhere, and a deposed leader may simply not have seen it.
+/// A deposed leader may simply not have seen the batch, so a rejection from it would make the client publish a
+/// duplicate elsewhere.
 #[test]
 fn rejects_batch_only_after_majority_confirms_leader() {
     let mut fixture = Fixture::leading(ShardKind::Origin, &[1, 2, 3]);
@@ -346,7 +347,7 @@ fn fenced_leader_stops_committing_and_returns_not_leader() {
     assert_eq!(fixture.replica.leader_epoch(), None);
 }
 
-/// The frames would otherwise stay on its disk permanently.
+/// Without the truncation, a removed replica's uncommitted frames would stay on its disk permanently.
 #[test]
 fn removed_replica_truncates_uncommitted_frames() {
     let removed = |epoch| Input::Removed { epoch: LeaderEpoch(epoch) };
@@ -421,8 +422,8 @@ fn mirror_appends_in_order_and_faults_on_divergence() {
     assert!(mirror.mirror(origin.frames[3].clone()).is_empty(), "a faulted copy takes nothing");
 }
 
-/// Frames that arrive between two epochs of one leader are dropped. A link that missed the change, because the process
-/// was paused, continues with later frames (seed 13006).
+/// A mirror leader drops frames that arrive between two of its epochs. A link that missed the epoch change then sends
+/// later frames, which must be ignored rather than treated as a gap.
 #[test]
 fn mirror_ignores_frames_requested_in_earlier_epoch() {
     let mut origin = Fixture::leading(ShardKind::Origin, &[1]);

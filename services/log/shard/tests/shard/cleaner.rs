@@ -56,8 +56,8 @@ fn retained(process: &Process) -> (Offset, Offset, Vec<Frame>) {
     (state.start, state.end, frames)
 }
 
-/// Returns whether the process has all the given frames. It may have more, because dead frames in an uncompacted file
-/// are mirrored too.
+/// Returns whether the process has all the given frames. It may have more, because expired frames are mirrored too
+/// until their file is compacted.
 fn contains_all(process: &Process, (start, end, frames): &(Offset, Offset, Vec<Frame>)) -> bool {
     let actual = retained(process);
     actual.0 <= *start && actual.1 == *end && actual.2.ends_with(frames)
@@ -166,8 +166,8 @@ fn reclaims_expired_events_and_mirrors_skip_them() {
     }
 }
 
-/// Covers the node that stored the batch, after it rebuilds its index, and a mirror that received only the checkpoint
-/// and then takes over the region.
+/// A retry must be detected both by the original node after it rebuilds its index, and by a mirror that received only a
+/// checkpoint and then takes over the region.
 #[test]
 fn detects_retry_after_its_events_are_deleted() {
     const SENT_BATCHES: i32 = 80;

@@ -76,7 +76,7 @@ impl Fixture {
         Reader::new(self.index.clone(), self.volume.reader())
     }
 
-    /// Writes frames to random partitions of two streams and two origins, several in each round.
+    /// Writes frames to random partitions of two streams and two origins, several in each write round.
     fn write(&mut self, frames: usize, partitions: u32, bytes: usize) {
         let mut remaining = frames;
         while remaining > 0 {
@@ -239,7 +239,7 @@ fn reads_disk_once_for_any_partition_count() {
             fixture.write(frames, partitions, 150);
             let (digests, bytes_read) = fixture.digests(&fixture.full_ranges());
             let stored_bytes: u64 = digests.iter().map(|digest| digest.bytes).sum();
-            // Rounds are padded to whole blocks, and begin with a header.
+            // Allow twice the stored bytes, because write rounds have headers and are padded to whole blocks.
             assert!(
                 bytes_read < 2 * stored_bytes,
                 "{partitions} partitions: {bytes_read} bytes were read for {stored_bytes}"

@@ -10,7 +10,8 @@ use meridian_shard::{CleanerConfig, DiskFullPolicy, EarlyDrop, LaneRetention, Pu
 use meridian_types::{Lane, Offset, Partition, Seq, StreamId};
 
 const FILE: u64 = 64 << 10;
-/// Six reserve pieces of half a file each, plus two pieces' worth that is only left free.
+/// The disk reserve: six preallocated pieces of half a file each, plus one file's worth of space that is just left
+/// free.
 const RESERVE_BYTES: u64 = 4 * FILE;
 /// A stream without a retention limit.
 const ARCHIVE: StreamId = StreamId(2);
@@ -164,8 +165,8 @@ fn does_not_drop_unmirrored_events_early() {
     machine.shut_down(process);
 }
 
-/// Another application has used all free space. Releasing files needs space too, for their live frames and for the next
-/// file.
+/// Covers a disk on which another application has used all free space, although releasing volume files needs space to
+/// rewrite their live frames.
 #[test]
 fn completely_full_disk_recovers_after_trim() {
     let mut machine = Machine::new(23);

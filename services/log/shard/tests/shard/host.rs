@@ -1,8 +1,8 @@
 //! Tests a node's shards with the real volume code on a simulated disk: acknowledged batches survive crashes at their
 //! original offsets.
 //!
-//! Covers faults 1, 7, 17, 31 and 37 across publish, apply and replay, and faults 4 and 6 as far as one node can
-//! observe them.
+//! Covers faults 1, 7, 17, 31 and 37 across publish, apply and replay, and faults 4 and 6 as far as a single node can
+//! detect them.
 
 use crate::node::{
     LOCAL_ORIGIN, MIRROR_SHARD, Machine, Process, SHARDS, STREAM, local_shard, origin_frames, partition_in,
@@ -101,8 +101,8 @@ impl Simulation {
         }
     }
 
-    /// Runs one process until it ends. With `inject_faults`, the disk crashes at a random operation. Then either the
-    /// power fails or only the process dies.
+    /// Starts the node, runs a workload, and then kills the process or cuts the power. With `inject_faults`, the disk
+    /// also crashes at a random operation.
     fn run_process(&mut self, inject_faults: bool) {
         if inject_faults {
             let after = self.rng.random_range(1..60);
@@ -142,7 +142,7 @@ impl Simulation {
 
     /// Runs a random workload in a process. Returns `None` if the disk failed.
     async fn run_workload(&mut self, process: &Process) -> Option<()> {
-        // If the disk failed while the shards were opening, they could not be read and are in doubt.
+        // Skip the workload if the disk failed during startup, because the shards' state is then unknown.
         if !process.wait_ready().await || self.machine.disk.crashed() {
             return None;
         }
@@ -192,7 +192,7 @@ impl Simulation {
                 .expect("the local shard should be open");
             let first_in_doubt = self.sent[partition_index].1.iter().position(|sent| sent.ack.is_none());
             let first_in_doubt = first_in_doubt.unwrap_or(self.sent[partition_index].1.len());
-            // A producer's last five batches are remembered.
+            // Retry only a producer's last five batches, because the shard deduplicates no older ones.
             for index in first_in_doubt.saturating_sub(5)..first_in_doubt {
                 let sent = &self.sent[partition_index].1[index];
                 if self.sent[partition_index].1.len() - index > 5 {
@@ -362,9 +362,10 @@ fn digest_of(frames: &[Frame]) -> [u8; 32] {
     *hasher.finalize().as_bytes()
 }
 
-// ---- damage
+// Tests of recovery from disk damage.
 
-/// Two shards with twelve batches each, published alternately in one round each, and the locations of those batches.
+/// A stopped node with two shards of twelve batches each. The batches were published alternately, each in its own write
+/// round (one write and fsync).
 struct DamageFixture {
     machine: Machine,
     acks: [Vec<Ack>; 2],
@@ -400,8 +401,8 @@ impl DamageFixture {
             process
         });
         drop(runtime);
-        // A clean shutdown writes an empty round, which proves that the last round was synced. Without it, damage
-        // there would look like a torn write.
+        // Shut down cleanly, so that the volume records that its last write was synced. Otherwise damage to that write
+        // would look like a torn write.
         fixture.shut_down(process);
         fixture
     }
@@ -556,7 +557,7 @@ fn flushes_index_early_under_heavy_writes() {
 fn lost_last_round_does_not_fork_the_log() {
     for (seed, flushed) in [(1, false), (2, true), (3, false), (4, true)] {
         let fixture = DamageFixture::new(seed, flushed);
-        // Zero the last round of shard 0, which has its last acknowledged frame. A round of shard 1 follows it.
+        // Zero the disk block with shard 0's last acknowledged frame. A later write of shard 1 stays intact.
         let place = *fixture.places[0].last().expect("some");
         let round = place.offset - place.offset % BLOCK as u64;
         fixture.machine.disk.zero(&file_name(place.file), round, BLOCK as u64);
@@ -589,7 +590,8 @@ fn recheck_releases_only_intact_frames_from_quarantine() {
         fixture.reopen(async |fixture, process| {
             let reader = process.host.reader();
             let last = fixture.acks[0].last().expect("some").seq;
-            // Quarantine the whole log, as recovery does if damage may hide a truncation.
+            // Quarantine the whole log, as recovery does when a damaged region could have contained a truncation
+            // record.
             reader.quarantine().add(shard, Seq(1)..=last);
             for seq in (1..=last.0).map(Seq) {
                 let range =
@@ -620,8 +622,8 @@ fn lost_old_round_damages_only_its_frames() {
         });
         drop(rt);
         fixture.shut_down(process);
-        // The lost round is from an earlier epoch than the next one, so it could have contained a truncation. But all
-        // frames were applied.
+        // The zeroed write predates an epoch change, so it could have contained a truncation record. The shards stay
+        // writable anyway, because all frames were applied.
         fixture.machine.disk.zero(
             &file_name(lost.file),
             lost.offset - lost.offset % BLOCK as u64,
@@ -664,7 +666,8 @@ fn fully_hidden_shard_does_not_fork_the_log() {
     });
     drop(rt);
     fixture.shut_down(process);
-    // All data of shard 0 is in the first file. The second file proves that the first was not empty.
+    // Zero the first volume file, which has all data of shard 0. Recovery detects the loss because a second file
+    // exists.
     fixture.machine.disk.zero(&file_name(1), BLOCK as u64, u64::from(u32::MAX));
 
     fixture.reopen(async |fixture, process| {
@@ -736,7 +739,8 @@ fn mirror_refetches_lost_log_end() {
             );
             let mirror = process.host.get(MIRROR_SHARD).expect("a copy");
             mirror.watch().wait_for(|progress| progress.ready).await.expect("a task");
-            // The mirror must refetch from frame 7 in a new epoch, so that its two epochs cannot be mistaken for one.
+            // The mirror must refetch from frame 7 in a new leader epoch, so that refetched frames are not confused
+            // with the lost ones.
             assert!(mirror.progress().appended == Seq(6), "{:?}", mirror.progress());
             assert!(
                 !mirror.progress().damaged

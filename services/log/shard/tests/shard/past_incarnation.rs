@@ -1,7 +1,7 @@
 //! Tests how a node handles the shards of its region's past incarnation (fault 22).
 //!
-//! It keeps the applied frames, discards the rest before they are visible, refetches frames that other regions have,
-//! and does not store a retry twice.
+//! The node keeps applied frames, discards unapplied ones before they are visible, refetches frames that other regions
+//! have, and deduplicates retries.
 
 use std::time::Duration;
 
@@ -28,8 +28,8 @@ fn read_log(process: &Process, shard: ShardId) -> Vec<Frame> {
     log
 }
 
-/// Runs a node of incarnation 1 and kills it. Three batches are flushed in the index and three are not, and the volume
-/// records two of the latter as applied. Returns the full log, as another region may have it.
+/// Publishes six batches in incarnation 1 and kills the node, so that only five are durably marked as applied. Returns
+/// the full log, as another region may have mirrored it.
 fn run_first_incarnation(machine: &mut Machine) -> Vec<Frame> {
     let runtime = runtime();
     let (process, full_log) = runtime.block_on(async {

@@ -1,4 +1,5 @@
-//! Tests that expired events are held until other regions have mirrored them, and that trimmed events are not.
+//! Tests that expired events are retained until other regions have mirrored them, whereas explicit trimming does not
+//! wait.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,11 +1,11 @@
-//! Chooses between direct and buffered I/O for each round, from measured write and sync times.
+//! Chooses between direct and buffered I/O for each round (one write and fsync), from measured times.
 //!
 //! Either mode can be up to three times faster, depending on the disk, the file system and the file's history, so both
 //! are sampled. Synced data is equally durable in both. Sampling the slower mode costs at most a few percent.
 
 use std::time::Duration;
 
-/// The way in which a round is written.
+/// Whether a write goes through the page cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum IoMode {
     /// Bypasses the page cache.
@@ -14,20 +14,22 @@ pub(super) enum IoMode {
     Buffered,
 }
 
-/// Largest round that counts as small. The time of a small round is dominated by the sync.
+/// Largest round (one write and fsync) that counts as small, meaning that the fsync dominates its time.
 const MAX_SMALL_ROUND_BYTES: usize = 64 * 1024;
-/// The fixed cost of a sync, expressed as extra bytes in a round.
+/// The fixed cost of an fsync, expressed as the number of bytes that take as long to write.
 const SYNC_COST_BYTES: f64 = 64.0 * 1024.0;
-/// Number of recent rounds sampled for each mode. The modes alternate until both have this many samples.
+/// Number of recent writes timed for each I/O mode. The modes alternate until both have this many samples.
 const SAMPLE_COUNT: usize = 8;
-/// Minimum number of rounds between probes of the other mode. The interval grows with how much slower that mode is.
+/// Minimum number of writes between trials of the slower I/O mode. The interval grows with how much slower that mode
+/// is.
 const PROBE_INTERVAL_ROUNDS: f64 = 64.0;
 /// The selector switches if the other mode's cost is below this fraction of the current one's.
 const SWITCH_COST_RATIO: f64 = 0.9;
-/// A mode is reported only after it was preferred for this many rounds, because the choice flaps if both are similar.
+/// Number of consecutive writes for which an I/O mode must be preferred before it is logged, because the choice flaps
+/// if both modes are similar.
 const MIN_STABLE_ROUNDS: u32 = 512;
 
-/// Selects the faster I/O mode, separately for small and large rounds.
+/// Selects the faster I/O mode, separately for small and large writes.
 #[derive(Clone, Debug, Default)]
 pub(super) struct IoModeSelector {
     small: ModeComparison,
@@ -39,7 +41,7 @@ pub(super) struct IoModeSelector {
 pub(super) struct ModeChange {
     pub is_large: bool,
     pub mode: IoMode,
-    /// Throughput in MB/s, for rounds of the same size as the last one.
+    /// Throughput of the new mode in MB/s, for writes of the same size as the last one.
     pub rate: f64,
     pub other_rate: f64,
 }
@@ -49,9 +51,9 @@ struct ModeComparison {
     preferred: IoMode,
     direct: CostSamples,
     buffered: CostSamples,
-    /// Number of rounds since the other mode was tried.
+    /// Number of writes since the non-preferred I/O mode was last tried.
     rounds_since_probe: u32,
-    /// Number of rounds since the preferred mode changed.
+    /// Number of writes since the preferred I/O mode changed.
     stable_rounds: u32,
     reported: Option<IoMode>,
 }
@@ -69,7 +71,7 @@ impl Default for ModeComparison {
     }
 }
 
-/// The cost of a mode's most recent rounds, in seconds per byte.
+/// The cost of the most recent writes in one I/O mode, in seconds per byte.
 #[derive(Clone, Debug, Default)]
 struct CostSamples {
     samples: [f64; SAMPLE_COUNT],
@@ -77,12 +79,12 @@ struct CostSamples {
 }
 
 impl IoModeSelector {
-    /// Returns the mode to use for a round of `bytes`.
+    /// Returns the I/O mode to use for a write of `bytes`.
     pub fn choose(&mut self, bytes: usize) -> IoMode {
         self.comparison_for(bytes).choose()
     }
 
-    /// Records how long a round took to write and sync. Returns a change to report, if any.
+    /// Records how long a write and its fsync took. Returns a change of I/O mode to log, if any.
     pub fn record(&mut self, mode: IoMode, bytes: usize, elapsed: Duration) -> Option<ModeChange> {
         let weighted_bytes = bytes as f64 + SYNC_COST_BYTES;
         let comparison = self.comparison_for(bytes);
@@ -204,7 +206,7 @@ mod tests {
             Duration::from_secs_f64(50e-6 + bytes as f64 / rate / 1e6)
         }
 
-        /// Writes rounds in the selected modes. Returns the total time and the number of direct rounds.
+        /// Simulates `rounds` writes in the selected modes. Returns the total time and the number of direct writes.
         fn write(&self, selector: &mut IoModeSelector, bytes: usize, rounds: u32) -> (Duration, u32) {
             let (mut total, mut direct) = (Duration::ZERO, 0);
             for round in 0..rounds {
@@ -256,7 +258,7 @@ mod tests {
         for bytes in [1 << 20, 4096] {
             for _ in 0..1_000 {
                 let mode = selector.choose(bytes);
-                // On this disk, direct I/O is faster for small rounds.
+                // On this disk, direct I/O is faster for small writes.
                 let elapsed = match (bytes, mode) {
                     (4096, IoMode::Direct) => Duration::from_micros(50),
                     (4096, IoMode::Buffered) => Duration::from_micros(90),

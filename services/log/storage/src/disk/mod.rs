@@ -48,7 +48,7 @@ pub trait Disk: Send + Sync + 'static {
         self.open(name)
     }
 
-    /// Like [`Disk::open_uncached`], but writes use whichever I/O mode is faster on this disk for rounds: a write
+    /// Like [`Disk::open_uncached`], but uses direct or buffered I/O, whichever is faster on this disk for a write
     /// followed by a sync.
     ///
     /// # Errors
@@ -96,29 +96,30 @@ pub trait Disk: Send + Sync + 'static {
 
 /// An open file. Offsets are absolute, and calls may come from several threads.
 pub trait DiskFile: Send + Sync {
-    /// Fills `buf` with the bytes at `offset`.
+    /// Fills `buf` with the bytes at `byte_offset`.
     ///
     /// # Errors
     /// `UnexpectedEof` if the file is too short, or another I/O error.
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()>;
 
-    /// Fills `buf` with the bytes at `offset`, bypassing the page cache where possible. The result may include unsynced
-    /// bytes, so sync first to read only durable data.
+    /// Fills `buf` with the bytes at `byte_offset`, bypassing the page cache where possible. The result may include
+    /// unsynced bytes, so sync first to read only durable data.
     ///
     /// # Errors
     /// Same as [`DiskFile::read_at`].
     fn read_at_uncached(&self, buf: &mut [u8], offset: u64) -> io::Result<()>;
 
-    /// Writes all of `bytes` at `offset`. Durable after [`DiskFile::sync_data`].
+    /// Writes all of `bytes` at `byte_offset`. Durable after [`DiskFile::sync_data`].
     ///
     /// # Errors
-    /// An error that matches [`is_full`], or another I/O error. Any part of the data may have been written.
+    /// An error that matches [`is_disk_full`], or another I/O error. Any part of the data may have been written.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
 
     /// Extends an empty file to `len` zero bytes, and preallocates the space. Durable after [`DiskFile::sync_data`].
     ///
     /// # Errors
-    /// `Unsupported` if the file system cannot preallocate, an error that matches [`is_full`], or another I/O error.
+    /// `Unsupported` if the file system cannot preallocate, an error that matches [`is_disk_full`], or another I/O
+    /// error.
     fn allocate(&self, len: u64) -> io::Result<()>;
 
     /// Zeroes whole blocks and keeps them allocated. Durable after [`DiskFile::sync_data`].

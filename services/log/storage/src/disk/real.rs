@@ -177,11 +177,11 @@ struct RealFile {
     path: PathBuf,
     file: File,
     direct: Option<DirectWriter>,
-    /// `None` unless the file was opened for writing rounds.
+    /// Times each write and fsync. `None` unless the file was opened with `open_for_rounds`.
     round_timer: Option<RoundTimer>,
 }
 
-/// Times each round's write and sync, and feeds the result to the I/O mode selector.
+/// Times each round (one write and fsync), and feeds the result to the I/O mode selector.
 struct RoundTimer {
     mode_selector: Arc<Mutex<IoModeSelector>>,
     /// The mode, size and start time of the write that is not yet synced.
@@ -209,7 +209,7 @@ impl RoundTimer {
 /// A file handle for writes that bypass the page cache.
 struct DirectWriter {
     file: File,
-    /// Set once the OS has rejected a direct write, because its blocks are larger than ours.
+    /// Set once the OS has rejected a direct write because the device's blocks are larger than `BLOCK_BYTES`.
     unsupported: AtomicBool,
 }
 
@@ -257,8 +257,7 @@ pub(super) fn read_uncached(
 
 /// Reads whole aligned blocks with O_DIRECT. Fails with `InvalidInput` if the file system does not support it.
 fn read_direct(data_dir: &DataDir, path: &Path, buf: &mut [u8], offset: u64) -> io::Result<()> {
-    // Opened on demand: only recovery and verification read this way, and a second descriptor for every file would add
-    // up.
+    // Open the O_DIRECT descriptor on demand to save descriptors, since only recovery and verification read this way.
     let direct = OpenOptions::new().read(true).custom_flags(OFlag::O_DIRECT.bits()).open(path);
     let direct = direct.map_err(|error| data_dir.annotate_error(error))?;
     if is_aligned(buf, offset) {
@@ -272,8 +271,8 @@ fn read_direct(data_dir: &DataDir, path: &Path, buf: &mut [u8], offset: u64) -> 
     Ok(())
 }
 
-/// Returns whether the file system is local. On other file systems, a direct write may outlive its process, and the
-/// next process cannot sync it. It could then overwrite that process's data.
+/// Returns whether direct I/O is safe, which is true of local file systems. Elsewhere a direct write may complete after
+/// its process has died, and overwrite the next process's data.
 fn is_direct_io_safe(kind: FsType) -> bool {
     const ZFS: FsType = FsType(0x2fc1_2fc1);
     [
@@ -285,7 +284,7 @@ fn is_direct_io_safe(kind: FsType) -> bool {
         ZFS,
         statfs::OVERLAYFS_SUPER_MAGIC,
         statfs::TMPFS_MAGIC,
-        // The kernel waits for the FUSE daemon, even if the writing process dies.
+        // FUSE is safe because the kernel waits for the daemon to finish a write, even if the writing process dies.
         statfs::FUSE_SUPER_MAGIC,
     ]
     .contains(&kind)

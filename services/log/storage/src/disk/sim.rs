@@ -145,12 +145,13 @@ impl SimDisk {
         self.state.lock().crashed
     }
 
-    /// Makes a data sync fail with EIO after `after` successful ones. Its pages stay readable and clean.
+    /// Makes a data sync fail with EIO after `after_successes` successful ones. The unsynced pages stay readable and
+    /// are marked clean.
     pub fn fail_sync(&self, after: u64) {
         self.state.lock().syncs_until_failure = Some(after);
     }
 
-    /// Makes a write fail with EIO after `after` successful ones. A random prefix of its data is written.
+    /// Makes a write fail with EIO after `after_successes` successful ones. A random prefix of its data is written.
     pub fn fail_write(&self, after: u64) {
         self.state.lock().writes_until_failure = Some(after);
     }
@@ -462,7 +463,7 @@ impl DiskFile for SimFile {
         self.with_content(|state, content| {
             let offset = offset as usize;
             let growth = (offset + bytes.len()).saturating_sub(content.cache.len()) as u64;
-            // `used_bytes` excludes this file while its content is removed from the state.
+            // Add this file's size, because `with_content` has temporarily removed it from the state.
             let used = state.used_bytes() + content.cache.len() as u64;
             let free_bytes = state.capacity.min(state.quota).saturating_sub(used);
             if state.begin_op()? {

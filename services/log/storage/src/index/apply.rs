@@ -42,7 +42,7 @@ pub struct ProducerBatch {
     pub last_sequence: i32,
 }
 
-/// Accumulates the row changes of a run, so that a row touched by many frames is read and written once.
+/// Accumulates the index changes of consecutive frames, so that a row touched by many frames is read and written once.
 pub(super) struct ApplyRun<'a> {
     kv: &'a dyn KeyValue,
     cache: &'a mut RowCache,
@@ -58,7 +58,7 @@ pub(super) struct ApplyRun<'a> {
     batch: Batch,
 }
 
-/// The changes that a run makes to one lane.
+/// The changes that the frames being applied make to one lane.
 struct LaneUpdate {
     state: LaneState,
     first_offset: Offset,
@@ -66,7 +66,7 @@ struct LaneUpdate {
 }
 
 impl<'a> ApplyRun<'a> {
-    /// Starts a run after the shard's applied mark. Rows found in `cache` are not read from the store.
+    /// Starts applying frames after the shard's applied mark. Rows found in `cache` are not read from the store.
     pub fn new(kv: &'a dyn KeyValue, cache: &'a mut RowCache, shard: ShardId) -> Result<Self, IndexError> {
         let initial_mark = AppliedMark {
             seq: Seq::ZERO,
@@ -197,7 +197,8 @@ impl<'a> ApplyRun<'a> {
         Ok(())
     }
 
-    /// Writes all rows and the mark. Returns the bytes of earlier frames that this made dead, per volume file.
+    /// Writes all rows and the applied mark. Returns, per volume file, the bytes of earlier frames that are now
+    /// superseded.
     pub fn write(self) -> Result<BTreeMap<u64, u64>, IndexError> {
         let Self {
             kv,
@@ -241,7 +242,7 @@ impl<'a> ApplyRun<'a> {
         }
         batch.put(AppliedMark::FAMILY, keys::shard(shard), mark.encode());
         if let Err(error) = kv.write(batch) {
-            // The write may or may not have taken effect.
+            // Clear the cache, because the failed write may or may not have taken effect.
             cache.clear();
             return Err(error.into());
         }

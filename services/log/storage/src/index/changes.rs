@@ -26,8 +26,8 @@ impl LaneChanges {
         self.changed.lock().remove(&shard);
     }
 
-    /// Returns the last byte range of the lane, counted from offset 0, that this replica skipped since the index was
-    /// opened.
+    /// Returns the last range of the lane's bytes that this replica skipped instead of receiving, since the index was
+    /// opened. Positions count from the lane's first byte.
     pub fn skipped(&self, lane: Lane) -> Option<Range<u64>> {
         self.skipped.lock().get(&lane).cloned()
     }

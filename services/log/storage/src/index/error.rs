@@ -5,7 +5,7 @@ use meridian_types::{Lane, Offset, Seq, ShardId};
 use super::keys::Family;
 use super::{KvError, RowError};
 
-/// An error from an index operation. A rejected run changes nothing.
+/// An error from an index operation. If applying frames fails, the index is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum IndexError {
     /// The key-value store failed.
@@ -28,7 +28,7 @@ pub enum IndexError {
         "the index has format {found}, but this release supports up to {supported}: run the newer release"
     )]
     NewerFormat {
-        /// The stored format.
+        /// The format version stored in the index.
         found: u32,
         /// The newest format that this build supports.
         supported: u32,
@@ -42,17 +42,17 @@ pub enum IndexError {
         /// The frame's actual seq.
         got: Seq,
     },
-    /// A frame does not continue the previous frame's chain.
+    /// A frame's chain hash does not follow from the previous frame's.
     #[error(
         "frame {seq} of shard {shard} does not follow the previously applied frame: the replica must be fenced"
     )]
     ChainMismatch { shard: ShardId, seq: Seq },
-    /// The run contains a frame of another shard.
+    /// The frames to apply include one from another shard.
     #[error(
         "found a frame of shard {got} (seq {seq}) in a run of shard {shard}: a run must contain only one shard"
     )]
     WrongShard {
-        /// The shard of the run.
+        /// The shard whose frames are being applied.
         shard: ShardId,
         /// The shard of the frame.
         got: ShardId,

@@ -55,7 +55,7 @@ use meridian_types::{
 
 use super::row_error::RowError;
 
-/// The newest format that this build supports. A higher one is rejected before any write.
+/// The newest index format version that this build supports. A higher one is rejected before any write.
 pub const LATEST_FORMAT: u32 = 4;
 
 /// Format of an index with dropped frames or state rows, but no transactions.
@@ -64,25 +64,25 @@ pub const COMPACTION_FORMAT: u32 = 3;
 /// Format of an index without dropped frames or state rows. The previous release can read it.
 pub const BASE_FORMAT: u32 = 2;
 
-/// Cursor kind for state rows.
+/// First key byte of state rows in the `cursors` column family.
 pub const STATE_ROWS: u8 = 2;
 
-/// Cursor kind for the dead-byte count of a volume file.
+/// First key byte of a volume file's dead-byte count in the `cursors` column family.
 pub const DEAD_BYTES: u8 = 4;
 
-/// Cursor kind for a lane's open transactions.
+/// First key byte of a lane's open transactions in the `cursors` column family.
 pub const OPEN_TRANSACTIONS: u8 = 6;
 
-/// Cursor kind for a transaction that ended without a commit.
+/// First key byte of an aborted transaction in the `cursors` column family.
 pub const ABORTED_TRANSACTIONS: u8 = 7;
 
-/// The key of the format, in [`Family::Default`].
+/// The key under which the index's format version is stored, in [`Family::Default`].
 pub const FORMAT_KEY: &[u8] = b"format";
 
-/// Length of a shard in a key.
+/// Encoded length of a shard ID in an index key.
 pub const SHARD_BYTES: usize = 6;
 
-/// Length of a lane in a key.
+/// Encoded length of a lane ID in an index key.
 pub const LANE_BYTES: usize = 16;
 
 macro_rules! families {
@@ -128,7 +128,8 @@ families! {
 }
 
 impl Family {
-    /// Returns the length of the key prefix that identifies a row's owner. Rows of one owner are written in key order.
+    /// Returns the length of the key prefix that groups rows, such as by shard or lane. Rows with the same prefix are
+    /// written in key order.
     pub const fn prefix_bytes(self) -> usize {
         match self {
             Self::Places | Self::Marks => SHARD_BYTES,

@@ -99,7 +99,8 @@ impl KeyRange {
         Self { from: prefix.to_vec(), to: Some(to) }
     }
 
-    /// Returns whether the range can hold no key. `BTreeMap::range` panics on crossed bounds, and RocksDB forbids them.
+    /// Returns whether the range contains no key. Scans check this first, because neither `BTreeMap::range` nor RocksDB
+    /// accepts crossed bounds.
     pub(super) fn is_empty(&self) -> bool {
         self.to.as_ref().is_some_and(|to| *to <= self.from)
     }
@@ -128,7 +129,7 @@ pub enum KvError {
     )]
     NewerFormat {
         dir: String,
-        /// The stored format.
+        /// The format version stored in the index.
         found: u32,
         /// The newest format that this build supports.
         supported: u32,

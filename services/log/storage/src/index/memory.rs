@@ -18,7 +18,7 @@ type Rows = BTreeMap<Family, BTreeMap<Vec<u8>, Vec<u8>>>;
 struct State {
     live: Rows,
     durable: Rows,
-    /// Changes from `durable` to `live`, so that a flush takes time proportional to the writes, not to the store size.
+    /// Changes since the last flush, kept so that a flush takes time proportional to the writes, not to the store size.
     unflushed: Vec<Change>,
 }
 

@@ -186,7 +186,7 @@ impl KeyValue for RocksKeyValue {
 
 /// RocksDB's upper bound on the output of one compaction.
 const MAX_COMPACTION_BYTES: u64 = 1600 << 20;
-/// Disk space that the volume may consume before the next check.
+/// Disk space left for the volume to grow into between two checks of whether an index compaction fits.
 const VOLUME_HEADROOM_BYTES: u64 = 512 << 20;
 
 /// Returns whether the largest possible compaction fits on the disk. Resuming paused compactions requires 25% more
@@ -208,11 +208,11 @@ fn compaction_fits(available: u64, index_bytes: u64, is_enabled: bool) -> bool {
 
 /// Rejects a newer or invalid format. Opens the store read-only, since a writable open would create files.
 fn check_format(dir: &Path) -> Result<(), KvError> {
-    // RocksDB names its current manifest in this file, from the first open on.
+    // RocksDB creates `CURRENT` on first open, so without it there is no store to check.
     if !dir.join("CURRENT").exists() {
         return Ok(());
     }
-    // RocksDB would hang on opening a log with this kind of corrupt record.
+    // Check RocksDB's log files first, because it hangs on opening one that has a record of an unknown type.
     let corrupt_log = find_hanging_rocks_log(dir)
         .map_err(|error| KvError::Failed { operation: Operation::Open, detail: error.to_string() })?;
     if let Some(log) = corrupt_log {
@@ -255,7 +255,8 @@ fn database_options(
     config: &RocksConfig,
     write_buffers: &WriteBufferManager,
 ) -> Result<Options, rocksdb::Error> {
-    // The bindings have no setter for this option. The module documentation explains why it is set.
+    // Do not flush on shutdown, so that a clean stop recovers like a crash. The bindings have no setter for this
+    // option.
     let mut options = Options::default().get_options_from_string("avoid_flush_during_shutdown=true")?;
     options.create_if_missing(true);
     options.create_missing_column_families(true);
@@ -285,7 +286,8 @@ fn family_options(family: Family, config: &RocksConfig, cache: &Cache) -> Result
     let mut options = Options::default().get_options_from_string(&hint)?;
     options.set_block_based_table_factory(&table);
     options.set_compression_type(DBCompressionType::Lz4);
-    // Families fill unevenly: `places` and `offsets` grow with every frame, `marks` hardly at all.
+    // Let each column family use a quarter of the memtable budget, because `places` and `offsets` grow much faster
+    // than the rest.
     options.set_write_buffer_size((config.memtable_bytes / 4).max(64 << 10));
     options.set_arena_block_size(64 << 10);
     Ok(options)
@@ -296,8 +298,7 @@ fn to_kv_error(operation: Operation, dir: &Path, error: rocksdb::Error) -> KvErr
     let detail = error.into_string();
     match kind {
         ErrorKind::Corruption => KvError::Damaged { detail },
-        // RocksDB has no error kind for a held lock. Both words appear in its messages, whichever process holds the
-        // lock.
+        // Detect a held lock from the message text, because RocksDB has no error kind for it.
         ErrorKind::IOError
             if operation == Operation::Open && detail.contains("lock") && detail.contains("LOCK") =>
         {
@@ -489,7 +490,7 @@ mod tests {
     fn compaction_threads_have_low_priority() {
         let dir = tempfile::tempdir().expect("create temp dir");
         let _index = RocksKeyValue::open(dir.path(), &RocksConfig::default()).expect("an index");
-        // proc_pid_stat(5): the name in brackets, the state, and the nice value as the 19th field. Threads may end meanwhile.
+        // Reads a compaction thread's nice value, which is the 19th field of `/proc/<pid>/stat`.
         let nice_of = |stat: &str| {
             let (name, fields) = stat.rsplit_once(')')?;
             name.ends_with(COMPACTION_THREAD_NAME)
@@ -500,7 +501,7 @@ mod tests {
             let stats = threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok());
             stats.filter_map(|stat| nice_of(&stat)).collect()
         };
-        // Another test's index may have only just started the threads.
+        // Poll, because another test may have started the shared threads without yet lowering their priority.
         let start = std::time::Instant::now();
         let all_lowered =
             |nice_values: &[String]| nice_values.iter().all(|nice| *nice == BACKGROUND_NICE.to_string());

@@ -1,4 +1,4 @@
-//! Caches the rows that the next run is likely to update.
+//! Caches the index rows that the next applied frames are likely to update.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -11,7 +11,7 @@ use super::{AppliedMark, IndexError, KeyValue, LaneState, ProducerState, Usage, 
 /// Maximum number of cached rows of one kind. Exceeding it clears that kind.
 const MAX_CACHED_ROWS: usize = 128;
 
-/// The most recently written rows. Nothing else writes them, so they match the store.
+/// The most recently written index rows. They match the store, because any other writer clears this cache.
 #[derive(Default)]
 pub(super) struct RowCache {
     marks: HashMap<ShardId, AppliedMark>,

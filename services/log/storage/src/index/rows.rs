@@ -16,7 +16,7 @@ pub struct AppliedMark {
     pub seq: Seq,
     pub log_epoch: LogEpoch,
     pub hlc: Hlc,
-    /// The chain that the next frame must continue.
+    /// The chain hash of the last applied frame, which the next frame must continue.
     pub chain: Chain,
 }
 
@@ -67,7 +67,7 @@ impl LocationsRow {
         Self { locations: locations.to_vec(), checkpoint_end: None }
     }
 
-    /// Returns the last seq that the row covers.
+    /// Returns the last seq that the row covers, given the seq of its first frame.
     pub fn last(&self, first: Seq) -> Seq {
         self.checkpoint_end.unwrap_or(Seq(first.0 + self.locations.len() as u64 - 1))
     }
@@ -88,11 +88,11 @@ pub(super) struct LaneFrame {
     pub location: FrameLocation,
 }
 
-/// A row of `times`.
+/// A row of the `times` column family: the base offset of the first batch to reach a timestamp.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct TimeRow(pub Offset);
 
-/// A row of `lanes`; the key has the origin.
+/// A lane's state as stored in the `lanes` column family. The origin is omitted, because it is in the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LaneRow {
     pub shard_no: ShardNo,
@@ -149,7 +149,7 @@ impl LaneRow {
 pub(super) trait Row: Sized {
     /// The column family that stores this row type.
     const FAMILY: Family;
-    /// The version that is written.
+    /// The row version that this build writes.
     const VERSION: u8 = 1;
 
     fn encode_fields(&self, out: &mut Vec<u8>);
@@ -399,7 +399,7 @@ impl Row for LaneRow {
             max_timestamp: Timestamp(fields.u64()?),
             bytes: fields.u64()?,
             events: fields.u64()?,
-            // This field is present only if it is not zero.
+            // `dropped_bytes` is stored only if it is not zero.
             dropped_bytes: match fields.0.len() {
                 8 => fields.u64()?,
                 _ => 0,

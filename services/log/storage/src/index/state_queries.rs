@@ -10,8 +10,8 @@ use crate::Frame;
 use crate::state_row::StateRow;
 
 impl Index {
-    /// Returns up to `limit` rows of a shard whose keys start with `prefix`, in key order, starting after `after`.
-    /// Includes tombstones.
+    /// Returns up to `limit` state rows of a shard whose keys start with `prefix`, in key order, starting after
+    /// `after_key`. Includes tombstones.
     ///
     /// # Errors
     /// Fails if the index cannot be read.
@@ -24,7 +24,7 @@ impl Index {
     ) -> Result<Vec<StateRow>, IndexError> {
         let (key_prefix, shard_prefix_len) = (row_key(shard, prefix), row_key(shard, &[]).len());
         let range = match after {
-            // Appending a zero byte gives the smallest key after `after`.
+            // Appending a zero byte gives the smallest key after `after_key`.
             Some(after) => KeyRange::prefix_from(&key_prefix, &[&row_key(shard, after)[..], &[0]].concat()),
             None => KeyRange::prefix(&key_prefix),
         };

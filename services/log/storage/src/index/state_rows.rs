@@ -19,7 +19,7 @@ pub(super) const SEQ_BYTES: usize = 8;
 /// Number of rows scanned at a time during a purge.
 const PURGE_BATCH_ROWS: usize = 1024;
 
-/// The state rows that a run writes, by key, each with its last writer's seq and its value.
+/// The state rows written by the frames being applied, by key, each with the seq of its last frame and its value.
 #[derive(Default)]
 pub(super) struct StateRowUpdates {
     rows: BTreeMap<Bytes, (Seq, Bytes)>,
@@ -44,8 +44,8 @@ impl StateRowUpdates {
         }
     }
 
-    /// Adds the rows to `batch` and returns the bytes that became dead in each file. `locations` holds the run's own
-    /// frames, starting at `first`.
+    /// Adds the rows to `batch` and returns the bytes that were superseded in each volume file. `locations` are those
+    /// of the frames being applied, starting at `first_seq`.
     pub fn write(
         self,
         kv: &dyn KeyValue,
@@ -90,7 +90,7 @@ impl StateRowUpdates {
     }
 }
 
-/// Deletes the rows of frames up to `through`, except for those in `written`.
+/// Deletes the state rows of frames up to `through_seq`, except for those in `new_rows`.
 fn purge(
     kv: &dyn KeyValue,
     shard: ShardId,

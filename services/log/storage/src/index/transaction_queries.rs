@@ -76,8 +76,8 @@ impl Index {
             .collect())
     }
 
-    /// Marks the lane's open transactions as unknown when it skips frames at `offset`, since those may have held their
-    /// markers.
+    /// Marks the lane's open transactions as unknown when this replica skips frames at `offset`, because the skipped
+    /// frames may have had their end markers.
     pub(super) fn mark_open_as_unknown(
         &self,
         lane: Lane,

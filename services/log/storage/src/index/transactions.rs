@@ -12,7 +12,7 @@ use super::keys::{self, Family};
 use super::rows::{FieldReader, Row, read_row};
 use super::{Batch, IndexError, KeyValue, RowError};
 
-/// Number of markers retained per lane to detect duplicates.
+/// Number of commit or abort markers remembered per lane, to detect duplicates.
 const MAX_RECENT_MARKERS: usize = 64;
 
 /// The role of a batch in a transaction.
@@ -23,7 +23,7 @@ pub enum TransactionStep {
     /// The batch is the marker that ends a transaction.
     End {
         producer: ProducerId,
-        /// The producer's transaction number; 0 matches whichever is open.
+        /// The producer's transaction number. 0 ends whichever of its transactions is open.
         number: i32,
         /// `false` if the transaction is aborted.
         is_committed: bool,
@@ -40,7 +40,7 @@ pub enum TransactionStatus {
     Open,
     /// The transaction was aborted, so its events are not delivered.
     Aborted,
-    /// This replica skipped frames that may have held the transaction's marker.
+    /// The outcome is unknown, because this replica skipped frames that may have had the commit or abort marker.
     Unknown,
 }
 
@@ -68,7 +68,8 @@ pub(super) struct OpenTransactionsRow {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct AbortedRow {
     pub(super) first_offset: Offset,
-    /// Every transaction that starts before this offset had ended by then, so a scan can stop here.
+    /// The first offset of the oldest transaction still open when this one ended, or else its end offset. A scan for
+    /// aborted transactions stops once this passes its range.
     pub(super) stable_offset: Offset,
     pub(super) is_unknown: bool,
 }
@@ -155,7 +156,7 @@ pub struct TransactionStatuses {
 }
 
 impl TransactionStatuses {
-    /// Returns the status of the producer's transactional batch at `base`.
+    /// Returns the status of the producer's transactional batch at `base_offset`.
     pub fn status(&self, producer: ProducerId, base: Offset) -> TransactionStatus {
         let covers = |(owner, end, row): &&(ProducerId, Offset, AbortedRow)| {
             *owner == producer && (row.first_offset..*end).contains(&base)

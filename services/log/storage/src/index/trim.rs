@@ -65,7 +65,7 @@ impl Index {
         Ok(self.kv.write(batch)?)
     }
 
-    /// Runs one step of trimming a lane up to `before`, in whole frames.
+    /// Runs one step of trimming a lane up to `before_offset`, in whole frames.
     ///
     /// # Errors
     /// Fails if the index cannot be read or written.
@@ -86,7 +86,7 @@ impl Index {
         )?;
         let mut batch = Batch::default();
         let mut trimmed = TrimResult { has_more: rows.len() == TRIM_BATCH_ROWS, ..TrimResult::default() };
-        // True if these are the lane's last rows.
+        // Whether this step removes the lane's last remaining rows.
         let mut is_last = !trimmed.has_more;
         let mut dead_bytes: BTreeMap<u64, u64> = BTreeMap::new();
         for ((_, first), row) in rows {
@@ -94,7 +94,8 @@ impl Index {
             let removed: Vec<_> =
                 row_frames(lane, first, &row).take_while(|frame| frame.next_offset() <= before).collect();
             let Some(last) = removed.last() else {
-                // The offsets in between were already dropped at this replica's source.
+                // Advance the start over any gap before this row: those offsets were dropped before this replica could
+                // receive them.
                 state.start = state.start.max(before.min(first));
                 (trimmed.has_more, is_last) = (false, false);
                 break;
@@ -138,8 +139,8 @@ impl Index {
         }
     }
 
-    /// Trims the lane's time rows. The last row before `start` stays; otherwise a lookup of a time reached there would
-    /// return a much later offset.
+    /// Deletes the lane's time index rows before `start`, except the last. Without that row, a lookup of an early time
+    /// would return a much later offset.
     fn trim_times(&self, lane: Lane, start: Offset, batch: &mut Batch) -> Result<(), IndexError> {
         let range = KeyRange::prefix(&keys::lane(lane));
         let limit = TRIM_BATCH_ROWS * MAX_FRAMES_PER_ROW;
@@ -239,7 +240,8 @@ impl Index {
         Ok(())
     }
 
-    /// Advances a log past frames that its source has dropped, and returns how much this replica missed.
+    /// Advances a shard's log past frames that the replica it copies from has dropped, and returns how much data was
+    /// missed.
     ///
     /// # Errors
     /// Fails if `run` does not start directly after the applied mark, or if the index cannot be read or written.
@@ -282,7 +284,8 @@ impl Index {
             let scaled_bytes = u128::from(dropped.bytes) * u128::from(events.min(dropped.events));
             let bytes = u64::try_from(scaled_bytes / u128::from(dropped.events.max(1))).unwrap_or(u64::MAX);
             if dropped.last_timestamp > state.max_timestamp {
-                // Later events may have earlier timestamps, so lookups for them must start here.
+                // Index the dropped events' highest timestamp, so that time lookups still find later events with
+                // earlier timestamps.
                 let key = keys::time(lane, dropped.last_timestamp);
                 batch.put(TimeRow::FAMILY, key, TimeRow(dropped.end).encode());
                 state.max_timestamp = dropped.last_timestamp;
@@ -315,7 +318,7 @@ impl Index {
         Ok(skipped)
     }
 
-    /// Loads every location row that covers a frame in `first..=last`.
+    /// Loads every location row that covers a frame in `first_seq..=last_seq`.
     fn load_locations(&self, shard: ShardId, first: Seq, last: Seq) -> Result<FrameLocations, IndexError> {
         let mut locations = FrameLocations::default();
         let mut next = self.locations_row(shard, first)?.map_or(first, |(key, _)| key);

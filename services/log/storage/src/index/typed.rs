@@ -30,11 +30,12 @@ const SCAN_BATCH_ROWS: usize = 16;
 /// All methods are synchronous and may block on disk I/O.
 pub struct Index {
     pub(super) kv: Arc<dyn KeyValue>,
-    /// Serialises the runs of a shard, because a run validates against the rows that it then writes.
+    /// Striped locks that serialise index updates per shard, because an update validates against the rows that it then
+    /// writes.
     pub(super) apply_locks: [Mutex<RowCache>; LOCK_STRIPES],
     /// Dead bytes in each volume file.
     pub(super) dead_bytes: Mutex<DeadBytesByFile>,
-    /// Marks known to be durable; a crash never rolls back further.
+    /// Each shard's applied mark as of the last flush. A crash never rolls the index back further.
     durable_marks: Mutex<BTreeMap<ShardId, AppliedMark>>,
     /// The stored format number, and a lock held while upgrading it.
     format: (AtomicU32, Mutex<()>),
@@ -48,7 +49,7 @@ pub struct IndexedFrame {
     pub base_offset: Offset,
     /// Number of events in the frame.
     pub events: u32,
-    /// With `seq`, identifies the frame that a read of the location must return.
+    /// The frame's shard. With `seq`, it is used to verify the frame that is read from `location`.
     pub shard: ShardId,
     pub seq: Seq,
     pub location: FrameLocation,
@@ -112,11 +113,11 @@ impl Index {
         Ok(index)
     }
 
-    /// Applies a run of committed, flushed frames of one shard and advances its mark, in one batch.
+    /// Applies consecutive committed, flushed frames of one shard and advances its applied mark, atomically.
     ///
     /// # Errors
-    /// Rejects the whole run if it does not start after the applied mark, breaks the chain, or has a batch that does
-    /// not start at its lane's end.
+    /// Rejects all frames if they do not start after the applied mark, break the hash chain, or include a batch that
+    /// does not start at its lane's end.
     pub fn apply(&self, shard: ShardId, frames: &[FrameEffects]) -> Result<(), IndexError> {
         if frames.is_empty() {
             return Ok(());
@@ -368,7 +369,8 @@ impl Index {
 
     /// Makes all applied rows durable atomically, and blocks until done.
     pub fn flush(&self) -> Result<(), IndexError> {
-        // Read the marks first: one that advances during the flush may not be included in it.
+        // Read the applied marks before flushing, because a mark that advances during the flush may not become
+        // durable.
         let applied = self.shards()?;
         self.kv.flush()?;
         let mut durable_marks = self.durable_marks.lock();
@@ -443,7 +445,7 @@ fn write_format(kv: &dyn KeyValue, format: u32) -> Result<(), KvError> {
     kv.flush()
 }
 
-/// Iterates over the frames of a row that starts at offset `first`.
+/// Iterates over the frames of a row that starts at `first_offset`.
 pub(super) fn row_frames(lane: Lane, first: Offset, row: &OffsetsRow) -> impl Iterator<Item = IndexedFrame> {
     let shard = ShardId { origin: lane.origin, no: row.shard_no };
     row.frames.iter().scan(first, move |next, frame| {

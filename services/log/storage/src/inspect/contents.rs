@@ -24,9 +24,10 @@ pub struct VolumeContents {
     pub shards: BTreeMap<ShardId, ShardContents>,
     /// The stored offset range of each lane.
     pub lanes: BTreeMap<Lane, LaneContents>,
-    /// Frames that were corrupted before being written: their round's CRC matches but their own does not.
+    /// Frames that were corrupted in memory before being written: the CRC of the whole write matches, but the frame's
+    /// own does not.
     pub corrupt_frames: Vec<(ShardId, Seq, FrameLocation)>,
-    /// Files that were deliberately released, according to the newest header.
+    /// Files that were deliberately removed after compaction, according to the newest file header.
     released: ReleasedFiles,
 }
 
@@ -34,19 +35,19 @@ pub struct VolumeContents {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileContents {
     pub number: u64,
-    /// The file's generation; `None` if neither its header nor a round is readable.
+    /// The file's generation, which distinguishes reuses of a recycled file. `None` if nothing in the file is readable.
     pub generation: Option<u64>,
     /// File length.
     pub bytes: u64,
     /// The file is shorter than its header states.
     pub is_truncated: bool,
-    /// End position of the last round.
+    /// Byte position at which the file's written data ends.
     pub used_bytes: u64,
-    /// Numbers of the file's first and last round.
+    /// Numbers of the file's first and last write round.
     pub rounds: Option<(u64, u64)>,
     /// Number of frames.
     pub frames: u64,
-    /// Number of records.
+    /// Number of volume records (node-local metadata entries).
     pub records: u64,
 }
 
@@ -65,7 +66,8 @@ pub struct ShardContents {
     pub truncations: u64,
     /// Number of frames rewritten by repair or compaction.
     pub moved: u64,
-    /// Whether the frame at the applied mark has the chain that the index recorded; `None` if that frame was not found.
+    /// Whether the frame at the applied mark has the chain hash that the index recorded. `None` if that frame was not
+    /// found.
     pub matches_index: Option<bool>,
     last: Seq,
     /// Event frames that may still be truncated, each with its lane's previous end offset.
@@ -79,7 +81,7 @@ pub struct LaneContents {
     pub tenant: TenantId,
     /// The first offset.
     pub start: Offset,
-    /// The offset after the last one.
+    /// The offset after the lane's last stored event.
     pub end: Offset,
 }
 
@@ -179,7 +181,7 @@ impl VolumeContents {
         }
         if is_moved {
             shard.moved += 1;
-            // The frame's original file may be gone, leaving this as its only copy.
+            // Count a moved frame towards the shard's range, because its original file may be gone.
             if shard.first == Seq::ZERO || header.seq < shard.first {
                 shard.first = header.seq;
             }
@@ -238,7 +240,7 @@ impl VolumeContents {
             }
         }
         shard.last = shard.last.min(from.prev());
-        // Compare `first`, because `last` ignores rewritten frames.
+        // Compare with `first_seq`, because `last_seq` ignores rewritten frames.
         if from <= shard.first {
             shard.first = Seq::ZERO;
         }

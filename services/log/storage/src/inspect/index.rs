@@ -31,7 +31,7 @@ impl StoredIndex {
     /// # Errors
     /// Fails whenever a start would reject the index.
     pub fn read(dir: &Path) -> Result<Self, IndexError> {
-        // RocksDB names its current manifest in this file, from the first open on.
+        // RocksDB creates `CURRENT` on first open, so without it there is no index.
         if !dir.join("CURRENT").exists() {
             return Ok(Self::default());
         }

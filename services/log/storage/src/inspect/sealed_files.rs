@@ -27,7 +27,7 @@ pub struct SealedFilesReport {
     pub missing: Vec<RangeInclusive<u64>>,
 }
 
-/// The position after a file's last round.
+/// The position after a file's last write round.
 struct RoundsEnd {
     file: u64,
     offset: u64,
@@ -63,7 +63,8 @@ impl SealedFilesReport {
             if let Err(FileHeaderError::Newer(version)) = scanned.header {
                 return Err(VolumeError::Newer { name, detail: format!("on-disk format {version}") });
             }
-            // A file is started only after all earlier rounds are synced.
+            // Report any write rounds missing between the previous file and this one, because a file is started only
+            // after all earlier rounds are synced.
             if let (Some(RoundsEnd { file, offset, next_round }), Ok(header)) =
                 (prev_end.take(), &scanned.header)
                 && file + 1 == *number
@@ -82,8 +83,8 @@ impl SealedFilesReport {
         // A file released during the scan may already have been reused, so ignore its damage.
         let existing = list()?;
         report.damage.retain(|damage| existing.contains(&damage.file));
-        // A file is removed only after a newer header lists it as released, so all files absent from the first listing
-        // are covered by now.
+        // Read the released files last. A file is removed only after a newer header lists it, so this covers every
+        // file that was removed before the scan.
         let released = read_released_files(disk, &secret, &existing);
         let mut next = 1;
         for number in numbers {

@@ -47,7 +47,7 @@ pub enum VolumeError {
     },
 }
 
-/// An error from writing a round.
+/// An error from writing to the volume.
 #[derive(Debug, thiserror::Error)]
 pub enum WriteError {
     /// The disk is full. Nothing was acknowledged, and the write can be retried.
@@ -59,9 +59,9 @@ pub enum WriteError {
     /// An entry that no file can hold. Nothing was written.
     #[error("a write of {bytes} bytes does not fit in a volume file; the maximum is {max} bytes")]
     TooLarge {
-        /// The round's length.
+        /// Size of the rejected write in bytes.
         bytes: u64,
-        /// The maximum round length.
+        /// Size in bytes of the largest write that fits in a file.
         max: u64,
     },
     /// A frame does not follow the last one of its shard, which is a bug in the caller. Nothing was written.

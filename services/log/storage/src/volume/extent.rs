@@ -16,7 +16,7 @@ pub struct Extent {
     reader: VolumeReader,
     file: u64,
     offset: u64,
-    /// Empty if the read failed.
+    /// The buffered file contents, or empty if the read failed.
     bytes: Bytes,
 }
 

@@ -40,7 +40,7 @@ impl VolumeFiles {
         }
     }
 
-    /// Registers a file whose first `synced` bytes are durable.
+    /// Registers a file whose first `synced_len` bytes are durable.
     pub fn add(&self, number: u64, synced: u64) {
         let file = VolumeFile { number, synced_len: AtomicU64::new(synced), cache: Arc::clone(&self.cache) };
         self.by_number.write().insert(number, Arc::new(file));
@@ -56,7 +56,7 @@ impl VolumeFiles {
         has_no_readers
     }
 
-    /// Whether a file was there, and was removed.
+    /// Whether the file was removed since this process started.
     pub fn was_removed(&self, number: u64) -> bool {
         self.removed.read().contains(&number)
     }
@@ -89,7 +89,7 @@ impl VolumeFiles {
 /// A volume file as readers see it.
 pub(super) struct VolumeFile {
     number: u64,
-    /// The end of what is synced; moved by the writer after each sync.
+    /// Length in bytes of the file's durable prefix. The writer advances it after each sync.
     synced_len: AtomicU64,
     cache: Arc<OpenFileCache>,
 }

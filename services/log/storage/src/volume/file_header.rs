@@ -43,7 +43,7 @@ pub struct FileHeader {
     pub number: u64,
     /// Distinguishes reuses of the file; rounds of another generation are free space. Equal to `number`.
     pub generation: u64,
-    /// The round that caused the roll. All before it were synced by then.
+    /// Number of the first write round in this file. All earlier rounds were synced before the file was created.
     pub first_round: u64,
     /// The file's length in bytes.
     pub len: u64,
@@ -66,7 +66,7 @@ impl FileHeader {
         self.encode(secret).repeat(self.copies())
     }
 
-    /// Returns the offset of the file's first round.
+    /// Returns the byte position at which the file's data starts, after the header.
     pub fn data_offset(&self) -> u64 {
         (self.copies() * BLOCK) as u64
     }

@@ -36,15 +36,15 @@ const PARTIAL_SUFFIX: &str = ".part";
 const RECYCLED_SUFFIX: &str = "-used";
 /// Recycled files take at most 1/8 of the disk's free space.
 const RECYCLED_SPACE_DIVISOR: u64 = 8;
-/// Bytes zeroed per write; small enough not to delay a round.
+/// Bytes zeroed per write; small enough not to delay the volume's own writes.
 const ZERO_CHUNK_BYTES: u64 = 256 * 1024;
 /// Bytes zeroed between syncs, and per write when a caller is waiting for the file.
 const SYNC_INTERVAL_BYTES: u64 = 1024 * 1024;
 /// The next file should be ready while a quarter of a file is still unwritten.
 const READY_MARGIN_DIVISOR: u64 = 4;
-/// Size from which a round counts as large.
+/// Size from which a round (one write and fsync) counts as large.
 const LARGE_ROUND_BYTES: u64 = 256 * 1024;
-/// Interval at which paused zeroing checks whether rounds are still large.
+/// Interval at which paused zeroing checks whether the volume's writes are still large.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The spare files, shared by the volume and the thread that refills the pool.
@@ -54,7 +54,7 @@ pub struct FilePool {
     reserve: Reserve,
     target: usize,
     ready: Mutex<VecDeque<String>>,
-    /// Maximum number of recycled files in `ready`.
+    /// Maximum number of recycled files in `ready_files`.
     recycle_limit: AtomicUsize,
     reused: AtomicU64,
     file_taken: Condvar,
@@ -66,7 +66,7 @@ pub struct FilePool {
     next_id: AtomicU64,
     disk_full: AtomicBool,
     last_round_large: AtomicBool,
-    /// Bytes of rounds written since startup.
+    /// Bytes written to the volume since startup.
     written_bytes: AtomicU64,
     remaining_in_file: AtomicU64,
     /// Whether the current file is believed to be prewritten.
@@ -163,14 +163,16 @@ impl FilePool {
                     self.add_zeroed_file(100)?
                 }
                 Ok(name) => {
-                    // No file is being prepared, so check now whether this is the last one that fits.
+                    // Check now whether another file would fit, because no background zeroing is running to detect a
+                    // full disk.
                     let fits = self.reserve.leaves_room_for(self.file_bytes).map_err(WriteError::Fatal)?;
                     self.disk_full.store(!fits, Ordering::Release);
                     self.current_is_zeroed.store(false, Ordering::Relaxed);
                     return Ok(name);
                 }
                 Err(error) => {
-                    // No round is written until there is space, so wake a filler that is waiting for small rounds.
+                    // Wake the background filler, which is waiting for a small write that cannot come while the disk
+                    // is full.
                     self.last_round_large.store(false, Ordering::Relaxed);
                     return Err(error);
                 }
@@ -178,7 +180,7 @@ impl FilePool {
         }
     }
 
-    /// Creates a file from the reserve for compaction on a full disk, if `spare` bytes would remain. It keeps its
+    /// Creates a file from the reserve for compaction on a full disk, if `min_spare_bytes` would remain. It keeps its
     /// `.part` suffix, so the next process deletes it instead of using it as a spare.
     pub fn lend(&self, spare: u64) -> Result<String, WriteError> {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
@@ -215,15 +217,15 @@ impl FilePool {
         self.filled.load(Ordering::Relaxed)
     }
 
-    /// Called when files are released. Allows recycling as many files as were filled since the last release, minus
-    /// those zeroed in advance anyway.
+    /// Sets the recycle limit to the number of files filled since the last release, minus the spares that are zeroed in
+    /// advance anyway.
     pub fn update_recycle_limit(&self) {
         let filled = self.filled_count();
         let newly_filled = filled - self.filled_at_last_release.swap(filled, Ordering::Relaxed);
         self.recycle_limit.store((newly_filled as usize).saturating_sub(self.target), Ordering::Relaxed);
     }
 
-    /// Adds a released file to the pool if it will be needed soon and `is_unread`; otherwise deletes it.
+    /// Adds a released file to the pool if it will be needed soon and has no readers; otherwise deletes it.
     pub fn recycle(&self, number: u64, is_unread: bool) -> io::Result<()> {
         let name = file_name(number);
         let should_reuse = is_unread && self.should_recycle(&name)?;
@@ -275,7 +277,7 @@ impl FilePool {
         self.written_bytes.load(Ordering::Relaxed)
     }
 
-    /// Records a round of `bytes`, written to a file that had `remaining` bytes free before it.
+    /// Records a write of `bytes` to a file that had `remaining_bytes` free before it.
     pub fn record_round(&self, bytes: u64, elapsed: Duration, remaining: u64) {
         let is_large = bytes >= LARGE_ROUND_BYTES;
         if is_large {
@@ -320,7 +322,8 @@ impl FilePool {
     pub fn shortfall(&self, bytes: u64) -> io::Result<u64> {
         let ready = self.ready.lock().len() as u64 * self.file_bytes;
         let missing = self.reserve.shortfall(bytes.saturating_sub(ready))?;
-        // Free-space figures do not reflect quotas.
+        // If file creation ran out of space, report at least `bytes`, because free-space figures do not reflect
+        // quotas.
         Ok(if self.is_exhausted() { missing.max(bytes) } else { missing })
     }
 
@@ -426,7 +429,8 @@ impl FilePool {
         Ok(())
     }
 
-    /// Waits while rounds are large and zeroing does not pay, then checks again that `missing` bytes fit.
+    /// Pauses zeroing while the volume's writes are large and would not benefit, then checks again that `missing_bytes`
+    /// fit.
     fn wait_until_zeroing_pays(&self, missing: u64) -> io::Result<()> {
         let is_worth_it =
             || !self.last_round_large.load(Ordering::Relaxed) || self.zeroing.lock().is_worthwhile();

@@ -1,8 +1,8 @@
 //! The volume: a node's append-only store, shared by all its shards, and the source of truth.
 //!
 //! It has a single synchronous writer and no threads, and reads the clock only to time the disk, so the simulation can
-//! drive it directly. It never writes round n+1 before round n is synced, never rewrites a block with acknowledged
-//! bytes, and never continues after a failed sync.
+//! drive it directly. It writes in rounds (one write and fsync each). It never writes round n+1 before round n is
+//! synced, never rewrites a block with acknowledged bytes, and never continues after a failed sync.
 
 mod error;
 mod extent;
@@ -65,7 +65,7 @@ use survey::DirListing;
 /// The marker shows that the directory had volume files, which distinguishes data loss from a new volume.
 use crate::identity::VOLUME_MARKER_FILE;
 
-/// Maximum number of records rewritten per round when files are released.
+/// Maximum number of metadata records rewritten in one write when files are released.
 const MAX_RECORDS_PER_ROUND: usize = 1024;
 
 /// Size settings of a volume.
@@ -73,7 +73,7 @@ const MAX_RECORDS_PER_ROUND: usize = 1024;
 pub struct VolumeConfig {
     /// Size of a new volume file; a multiple of the block size. Up to three blocks are overhead.
     pub file_bytes: u64,
-    /// Maximum bytes batched into one round. A larger entry gets its own round.
+    /// Maximum bytes batched into one round (one write and fsync). A larger entry is written alone.
     pub max_round_bytes: usize,
     /// Number of prewritten (zeroed or recycled) files to keep ready.
     pub spare_files: usize,
@@ -114,7 +114,7 @@ pub(crate) enum StageResult {
     Full,
 }
 
-/// The timing of a non-empty round.
+/// The duration of a non-empty round (one write and fsync).
 #[derive(Clone, Copy, Debug)]
 pub struct RoundTiming {
     /// Time to write and sync the round.
@@ -138,7 +138,7 @@ pub struct Volume {
     identity: DiskIdentity,
     files: Arc<VolumeFiles>,
     pool: Arc<FilePool>,
-    /// `None` until the first roll.
+    /// Where the next write goes. `None` until a file is open for writing.
     current: Option<WritePosition>,
     next_file: u64,
     next_round: u64,
@@ -148,21 +148,21 @@ pub struct Volume {
     /// The last frame of each shard that has frames here.
     tails: HashMap<ShardId, Tail>,
     promises: BTreeMap<ShardId, Promise>,
-    /// Shards whose last promise may have been lost to damage, until they promise again.
+    /// Shards whose last leader-epoch promise may have been lost to disk damage, until they promise again.
     promise_hidden: BTreeSet<ShardId>,
-    /// The first seq in doubt for each shard that has a doubt.
+    /// For each shard that may have lost flushed frames to damage, the first such seq.
     doubts: BTreeMap<ShardId, Seq>,
     first_file: u64,
-    /// The first round of each file, where it is known.
+    /// The number of each file's first write round, where it is known.
     first_rounds: BTreeMap<u64, u64>,
     released: ReleasedFiles,
-    /// Nothing is damaged or in doubt.
+    /// Whether the volume has no damage and no possibly lost frames.
     is_clean: bool,
     replay_points: PendingReplayPoints,
     spans: Arc<SpanCache>,
     round: RoundBuilder,
     staged: Vec<Option<(u64, u32)>>,
-    /// Tails of the pending round, with offsets relative to the start of the round.
+    /// Each shard's last frame in the pending write, with byte offsets relative to the start of that write.
     staged_tails: HashMap<ShardId, Tail>,
     staged_promises: Vec<Promise>,
     staged_doubts: Vec<(ShardId, Option<Seq>)>,
@@ -180,7 +180,7 @@ impl std::fmt::Debug for Volume {
 
 impl Volume {
     /// Opens and recovers the volume in a formatted directory ([`DiskIdentity::format`]), creating it if needed. Frames
-    /// up to `applied_from` need not be listed.
+    /// up to a shard's `applied_seq_of` need not be listed.
     ///
     /// On return, everything in [`Recovered`] is durable, and unacknowledged data outside it is permanently gone.
     ///
@@ -232,7 +232,7 @@ impl Volume {
                 .map_err(dir_error("tidy"))?;
         let loan =
             ReserveLoan::detect(outcome.has_new_frames, pool.reserve()).map_err(dir_error("measure"))?;
-        // Applied or moved frames once existed here, so the log continues after them even if they are lost.
+        // A log's tail is the highest seq ever applied or rewritten here, even if that frame has since been lost.
         let tail = |(id, recovered_shard): (&ShardId, &RecoveredShard)| {
             let last = recovered_shard.last.map_or(Seq::ZERO, |header| header.last_seq());
             let listed = recovered_shard.frames.last().map_or(Seq::ZERO, |(seq, _)| *seq);
@@ -340,7 +340,7 @@ impl Volume {
         self.next_round
     }
 
-    /// Whether the disk has no room for another file. What is left of the current one can still be written.
+    /// Whether the disk has no room for another volume file. The rest of the current file can still be written.
     pub fn is_full(&self) -> bool {
         self.pool.is_exhausted()
     }
@@ -432,7 +432,7 @@ impl Volume {
         self.poison_if_fatal(result)
     }
 
-    /// Adds an entry to the round that [`Volume::commit`] writes, unless the round would exceed `limit` bytes.
+    /// Adds an entry to the round that [`Volume::commit_round`] writes, unless the round would exceed `limit_bytes`.
     pub(crate) fn stage(&mut self, entry: &Entry, limit: usize) -> Result<StageResult, WriteError> {
         self.check_poison()?;
         let len = entry.encoded_len();
@@ -586,14 +586,15 @@ impl Volume {
         };
         let bytes =
             self.round.seal(&self.identity.secret, current.generation, self.next_round, current.offset);
-        // A misaligned write would silently go through the page cache.
+        // Check the alignment, because a misaligned write would silently fall back to the page cache.
         debug_assert!(current.offset.is_multiple_of(BLOCK as u64) && bytes.as_ptr().align_offset(BLOCK) == 0);
         let started_at = Instant::now();
         let written = zeroed.and_then(|()| current.file.write_at(bytes, current.offset));
         if let Err(error) = &written
             && is_full(error)
         {
-            // A copy-on-write file system can run out of space here. These blocks hold no acknowledged data.
+            // A copy-on-write file system can run out of space on an overwrite. That is not fatal, because these
+            // blocks have no acknowledged data.
             return Err(WriteError::NoSpace);
         }
         let write_time = started_at.elapsed();
@@ -704,7 +705,8 @@ impl Volume {
         self.check_poison()?;
         let (mut released, mut released_files) = (self.released.clone(), Vec::new());
         for &(file, last_round) in files {
-            // Frames in an unseen round were not rewritten, and a promise hidden by damage cannot be rewritten.
+            // Keep the file if it has writes that compaction did not see, or if damage hid a promise, because neither
+            // was rewritten.
             let rounds = self.round_range(file).filter(|rounds| rounds.1 == last_round);
             if self.promise_hidden.is_empty() && rounds.is_some_and(|rounds| released.add(file, rounds)) {
                 released_files.push(file);
@@ -713,7 +715,7 @@ impl Volume {
         if released_files.is_empty() && !files.is_empty() {
             return Ok(released_files);
         }
-        // A round that is waiting for disk space keeps waiting.
+        // Set aside any staged write that is waiting for disk space, and restore it afterwards.
         let suspended = self.suspend_round();
         let result = self.write_release(released, applied);
         self.resume_round(suspended);
@@ -751,8 +753,8 @@ impl Volume {
         self.roll_to_release().inspect_err(|_| self.released = before)
     }
 
-    /// Returns files to compact although they are live. The header has almost no space left for released ranges, and
-    /// releasing these files merges two ranges.
+    /// Returns live files that must be compacted because the file header's list of released ranges is almost full.
+    /// Releasing them merges two ranges.
     pub fn files_blocking_release(&self) -> Option<RangeInclusive<u64>> {
         self.released.smallest_gap()
     }

@@ -17,7 +17,7 @@ use crate::frame::{FRAME_HEADER_BYTES, FRAME_PAYLOAD_BYTES_MAX, Frame, FrameHead
 use crate::identity::Secret;
 use crate::location::FrameLocation;
 
-/// Files are scanned in chunks, so that a round does not wait behind a whole-file read.
+/// Bytes read at a time when scanning a file, so that writes do not wait behind a whole-file read.
 const SCAN_CHUNK_BYTES: usize = 1024 * 1024;
 
 /// Reads frames from a volume on any thread, concurrently with the writer.
@@ -35,7 +35,7 @@ impl std::fmt::Debug for VolumeReader {
 }
 
 impl VolumeReader {
-    /// Maximum size of one span read.
+    /// Maximum size of a span, the aligned chunk of a file that is read and cached as a unit.
     pub const SPAN_BYTES_MAX: u64 = MAX_SPAN_BYTES;
 
     pub(super) fn new(files: Arc<VolumeFiles>, spans: Arc<SpanCache>, secret: Secret) -> Self {
@@ -151,7 +151,7 @@ impl VolumeReader {
         check_identity(frame.header, location, shard, seq).map(|()| frame)
     }
 
-    /// Reads only a frame's header, whose chain is valid even if the payload is damaged.
+    /// Reads only a frame's header, whose chain hash is valid even if the payload is damaged.
     ///
     /// # Errors
     /// Same as [`VolumeReader::read_expecting`].

@@ -30,13 +30,13 @@ use crate::round::{CrcSeed, ROUND_HEADER_BYTES, RoundError, RoundHeader};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Recovered {
     pub shards: BTreeMap<ShardId, RecoveredShard>,
-    /// The last promise of each shard.
+    /// Each shard's last promise to reject lower leader epochs.
     pub promises: BTreeMap<ShardId, Promise>,
     /// All damage found; empty on a healthy disk.
     pub damage: Vec<Damage>,
     /// Damage made some entries unidentifiable, so promises, truncations or whole shards may have been lost.
     pub has_hidden_entries: bool,
-    /// Number of intact rounds read.
+    /// Number of intact write rounds read.
     pub rounds: u64,
     /// Number of files not read because the index fully covers them.
     pub files_skipped: usize,
@@ -44,7 +44,7 @@ pub struct Recovered {
     pub torn_tail: Option<TornTail>,
 }
 
-/// A final round that was only partly written.
+/// The volume's final write, if it reached the disk only partly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TornTail {
     pub file: u64,
@@ -124,7 +124,8 @@ pub(super) struct RecoveryOutcome {
     pub released: ReleasedFiles,
 }
 
-/// Bytes that are not an intact round. They count as damage only if a later round follows.
+/// Bytes that are not an intact write round. They are damage if a later round follows, and otherwise a torn write or
+/// free space.
 struct SuspectRange {
     file: u64,
     offset: u64,
@@ -150,7 +151,7 @@ pub(super) struct Recovery<'a> {
 }
 
 impl<'a> Recovery<'a> {
-    /// Reads the files in `numbers` (ascending), starting at `replay_point` if that is valid.
+    /// Reads the files in `file_numbers` (ascending), starting at `replay_point` if that is valid.
     pub fn run(
         disk: &Arc<dyn Disk>,
         secret: &'a Secret,
@@ -247,7 +248,8 @@ impl<'a> Recovery<'a> {
             move |source| VolumeError::Io { action, name, source }
         };
         let file = self.files.cache().get(number).map_err(io_error("open"))?;
-        // An earlier process may have ended between a write and its sync: what is read next must be durable.
+        // Sync before reading, because an earlier process may have died before its fsync and recovery must see only
+        // durable data.
         file.sync_data().map_err(io_error("sync"))?;
         let len = file.len().map_err(io_error("read"))?;
         buf.set_len((len - len % BLOCK as u64) as usize);
@@ -355,8 +357,8 @@ impl<'a> Recovery<'a> {
         }
     }
 
-    /// Handles finding round `number`, or the file rolled for it. All earlier rounds were synced, so any that are bad
-    /// or absent are damage.
+    /// Reports bad or absent write rounds before round `number` as damage. Finding that round, or a file created for
+    /// it, proves that they were synced.
     fn confirm_rounds_before(&mut self, number: u64, file: u64, offset: u64) {
         let mut from = (file, offset);
         if let Some(pending) = self.pending.take() {
@@ -388,7 +390,7 @@ impl<'a> Recovery<'a> {
         self.report_lost_rounds(number, from);
     }
 
-    /// Reports the rounds from the expected one up to `before` as lost, except for released ones.
+    /// Reports the write rounds from the expected one up to `end_round` as lost, except for those in released files.
     fn report_lost_rounds(&mut self, before: u64, (file, offset): (u64, u64)) {
         while self.expected_round < before {
             if let Some(last) = self.released.range_end_for_round(self.expected_round) {
@@ -495,8 +497,8 @@ impl<'a> Recovery<'a> {
                 volume_file.set_synced(position.offset);
             }
         } else {
-            // The last file will not be written again, so its suspect range is never overwritten. The next file would
-            // later prove it damaged, so report it as damage now.
+            // Report the last file's unreadable tail as damage now, because it will never be overwritten and the next
+            // file would prove it damaged anyway.
             let next = self.next_number();
             self.confirm_rounds_before(next, 0, 0);
         }

@@ -6,15 +6,15 @@ use std::ops::RangeInclusive;
 pub(super) const RANGE_BYTES: usize = 32;
 /// Maximum number of ranges that fit in a file header.
 pub(super) const MAX_RANGES: usize = 126;
-/// Ranges are merged once this few slots remain.
+/// When only this many slots remain in the header's list of released ranges, files are compacted to merge ranges.
 const MIN_FREE_RANGES: usize = 26;
 
 /// Consecutive released files and the rounds that they held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReleasedRange {
-    /// The first and the last file.
+    /// Numbers of the first and last released file.
     pub files: (u64, u64),
-    /// The first and the last round.
+    /// Numbers of the first and last write round in those files.
     pub rounds: (u64, u64),
 }
 

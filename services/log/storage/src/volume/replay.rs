@@ -25,18 +25,18 @@ pub struct RecoveredShard {
     pub frames: Vec<(Seq, FrameLocation)>,
     /// Damaged frames, in order. They must be quarantined and fetched from another replica.
     pub missing: Vec<RangeInclusive<Seq>>,
-    /// From this seq on, damage may have hidden frames or truncations, so frames may be missing or stale. Until another
-    /// replica confirms them by their chain, they must not be applied, and the shard answers a fence with "unsure".
+    /// The first seq from which damage may have hidden frames or truncations. Those frames must not be applied until
+    /// another replica confirms their chain hash, and until then the shard answers a fence with "unsure".
     pub unsure_from: Option<Seq>,
     /// The seq up to which the log is recorded as committed and applied. The index may be behind it.
     pub applied: Seq,
-    /// Damage may have hidden a promise. Later frames do not reveal it, as they may be from earlier epochs.
+    /// Whether damage may have destroyed a promise to reject lower leader epochs. Later frames cannot rule this out, as
+    /// they may be from earlier epochs.
     pub promise_hidden: bool,
-    /// New locations of rewritten frames at or below the applied mark. An index not flushed since must be updated
-    /// again.
+    /// New locations of rewritten frames at or below the applied mark, in case the index lost them in a crash.
     pub moved: Vec<(Seq, FrameLocation)>,
-    /// An earlier process lost frames from this seq on that it may have reported as flushed, and had not yet caught up
-    /// with a leader past them.
+    /// The first seq that an earlier process lost after possibly reporting it as flushed. Cleared once the replica has
+    /// caught up with a leader.
     pub doubt: Option<Seq>,
 }
 
@@ -55,15 +55,15 @@ pub(super) struct Replay<'a> {
     applied_from: &'a dyn Fn(ShardId) -> Seq,
     shards: BTreeMap<ShardId, ShardReplay>,
     promises: BTreeMap<ShardId, Promise>,
-    /// The value of `hidden_count` at each shard's last promise.
+    /// The value of `hidden_damage_count` at each shard's last promise.
     hidden_at_promise: BTreeMap<ShardId, u64>,
-    /// Number of times that damage has hidden entries so far.
+    /// Number of damaged regions so far in which entries could not be identified.
     hidden_count: u64,
 }
 
 struct ShardReplay {
     applied: Seq,
-    /// The frames after `applied`, and the last one at or before it.
+    /// The frames after `applied_seq`, and the last one at or before it.
     frames: Vec<ReplayedFrame>,
     last: Option<FrameHeader>,
     end: Seq,
@@ -73,10 +73,11 @@ struct ShardReplay {
     unsure_from: Option<Seq>,
     doubt: Option<Seq>,
     applied_record: Seq,
-    /// Frames that do not chain to the frame read before them. Their real predecessor may have been rewritten later in
-    /// the volume, with the truncation between them recorded in a released file.
+    /// Frames whose chain hash does not follow from the frame read before them. Their real predecessor may have been
+    /// rewritten later in the volume, with the truncation between them recorded in a released file.
     unchained: Vec<FrameHeader>,
-    /// The hidden count when this shard's last frame was read. Entries hidden earlier cannot follow that frame.
+    /// The value of `hidden_damage_count` when this shard's last frame was read. Only later damage can hide frames that
+    /// follow it.
     hidden_at_last_frame: u64,
 }
 
@@ -169,7 +170,7 @@ impl<'a> Replay<'a> {
             doubt: None,
             applied_record: Seq::ZERO,
             unchained: Vec::new(),
-            // A shard first seen after hidden damage may have started inside it.
+            // Start at 0, because a shard first seen after unreadable damage may have had frames inside it.
             hidden_at_last_frame: 0,
         })
     }
@@ -186,7 +187,7 @@ impl<'a> Replay<'a> {
                 shard.truncate(from, read_header);
                 shard.end = from.prev();
                 if hidden_count > 0 {
-                    // Frames before the truncation point existed, regardless of any earlier doubt.
+                    // Frames before the truncation point must have existed, so mark any that were not read as missing.
                     let first = shard.last.map_or(Seq::ZERO, |last| last.last_seq()).next();
                     shard.mark_missing(first..=from.prev());
                 }
@@ -261,8 +262,8 @@ impl ShardReplay {
         }
         self.frames.push(ReplayedFrame { seq, location, is_intact });
         if is_intact {
-            // A doubt is rewritten with each frame, even after a truncation below it, so clear what it marked as
-            // missing.
+            // Unmark this intact frame as missing. An earlier doubt record may have marked it, because doubts are
+            // rewritten even after a truncation below them.
             self.missing.remove(seq..=header.last_seq());
         } else {
             self.mark_missing(seq..=header.last_seq());
@@ -285,11 +286,12 @@ impl ShardReplay {
         self.unsure_from = self.unsure_from.filter(|unsure| *unsure < from);
     }
 
-    /// Applies a doubt record. Its writer had seen all earlier damage, so that damage no longer makes the log unsure.
-    /// Later damage to earlier data still shows up as missing frames.
+    /// Applies a record of possibly lost frames. The process that wrote it had seen all earlier damage, so that damage
+    /// no longer makes the log unsure. Later damage to earlier data still shows up as missing frames.
     fn apply_doubt(&mut self, from: Option<Seq>, hidden_count: u64) {
         let Some(from) = from else {
-            // The replica has caught up with its leader. If that truncated its log, the doubt was about frames that no longer belong to it.
+            // The doubt is cleared because the replica caught up with its leader. Frames past the log's end are then
+            // no longer missing.
             self.missing.remove(self.end.next()..=Seq(u64::MAX));
             self.doubt = None;
             return;

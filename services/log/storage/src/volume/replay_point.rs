@@ -23,7 +23,8 @@ const VERSION: u8 = 1;
 /// Maximum number of unsaved replay points; more than the files filled between two index flushes. Beyond it they are
 /// thinned out.
 const MAX_PENDING: usize = 256;
-/// The tail of a fully truncated log. An older version finds no frame there and falls back to reading everything.
+/// Placeholder tail for a fully truncated log. An older release finds no frame at this location, so it falls back to
+/// reading the whole volume.
 pub(super) const EMPTY_LOG: (Seq, FrameLocation) = (Seq::ZERO, FrameLocation { file: 0, offset: 0, len: 0 });
 
 /// A summary of all volume files before a given file.
@@ -33,13 +34,13 @@ pub struct ReplayPoint {
     pub(super) first_file: u64,
     /// The file at which recovery starts.
     pub(super) file: u64,
-    /// Generation of `file`.
+    /// Generation of `start_file`, which distinguishes reuses of a recycled file.
     pub(super) generation: u64,
-    /// Number of the first round in `file`.
+    /// Number of the first write round in `start_file`.
     pub(super) first_round: u64,
-    /// Seq and location of each shard's last frame before `file`, or [`EMPTY_LOG`].
+    /// Seq and location of each shard's last frame before `start_file`, or [`EMPTY_LOG_TAIL`].
     pub(super) tails: BTreeMap<ShardId, (Seq, FrameLocation)>,
-    /// Each shard's last promise before `file`.
+    /// Each shard's last leader-epoch promise before `start_file`.
     pub(super) promises: BTreeMap<ShardId, Promise>,
 }
 
@@ -118,8 +119,8 @@ fn get_shard(bytes: &mut &[u8]) -> Option<ShardId> {
 
 /// Replay points that the writer has created but the index has not saved.
 ///
-/// While a replica holds unapplied frames, no later point is covered, so recovery starts at an earlier one. Once those
-/// frames are truncated, the next point is covered again.
+/// A point is saved only once all frames before it are applied or truncated, so unapplied frames make recovery start at
+/// an earlier one.
 #[derive(Clone, Debug, Default)]
 pub struct PendingReplayPoints(Arc<Mutex<VecDeque<ReplayPoint>>>);
 
@@ -127,8 +128,8 @@ impl PendingReplayPoints {
     pub(super) fn push(&self, replay_point: ReplayPoint) {
         let mut pending = self.0.lock();
         if pending.len() == MAX_PENDING {
-            // Retain every other point: the oldest may never be covered, and a lagging index may never reach the
-            // newest.
+            // Drop every second point instead of one end, because the oldest may never be fully applied and a lagging
+            // index may never reach the newest.
             let mut retain = false;
             pending.retain(|_| {
                 retain = !retain;
@@ -156,15 +157,16 @@ impl PendingReplayPoints {
         if self.0.lock().is_empty() {
             return Ok(());
         }
-        // The marks are already written, so they become durable no later than the replay point.
+        // These applied marks are already in the index, so they become durable no later than the replay point.
         let marks: BTreeMap<ShardId, Seq> =
             index.shards()?.into_iter().map(|(shard, mark)| (shard, mark.seq)).collect();
         let applied = |shard: ShardId| marks.get(&shard).copied().unwrap_or(Seq::ZERO);
         let mut pending = self.0.lock();
-        // Search from the end: an earlier point may refer to truncated frames and never be covered.
+        // Search from the newest point, because an earlier one may refer to truncated frames that will never be
+        // applied.
         let last = pending.iter().rposition(|replay_point| replay_point.is_covered(&applied));
         let last = last.and_then(|last| pending.drain(..=last).next_back());
-        // Release the lock so that a roll does not wait for the index.
+        // Release the lock, so that the writer does not wait for the index when it starts a new file.
         drop(pending);
         match last {
             Some(replay_point) => index.put_cursor(CursorKind::ReplayPoint, &[], &replay_point.encode()),

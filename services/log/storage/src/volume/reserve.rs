@@ -20,7 +20,7 @@ const PROBE_FILE: &str = "reserve-probe";
 /// The reserve is split into this many parts. All but `FREE_PARTS` of them are files.
 const RESERVE_PARTS: u64 = 8;
 const FREE_PARTS: u64 = 2;
-/// The disk counts as full when less than 1/8 of a piece is free.
+/// The disk counts as full when less than 1/8 of a reserve file's size is free.
 const EXHAUSTED_DIVISOR: u64 = 8;
 /// Interval between free-space checks while the disk has many times the reserve available.
 const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -34,9 +34,9 @@ pub struct Reserve {
     disk: Arc<dyn Disk>,
     bytes: u64,
     piece_bytes: u64,
-    /// Number of existing pieces, which are numbered from zero.
+    /// Number of existing reserve files ("pieces"), which are numbered from zero.
     piece_count: AtomicU64,
-    /// Held while adding or removing pieces, and while using the space of a released piece.
+    /// Held while creating or deleting reserve files, and while using the space that one freed.
     resize_lock: Mutex<()>,
     /// The file system does not support preallocation.
     is_unsupported: AtomicBool,
@@ -55,8 +55,8 @@ enum ReserveAction {
 }
 
 impl Reserve {
-    /// Adopts existing pieces and creates missing ones if there is space. If `max_piece_bytes` caps the piece size, as
-    /// with small volume files, the difference is left as free space.
+    /// Adopts existing reserve files and creates missing ones if there is space. If `max_piece_bytes` caps their size,
+    /// the difference is left as free space.
     pub fn open(disk: Arc<dyn Disk>, bytes: u64, max_piece_bytes: u64) -> io::Result<Self> {
         let piece_bytes = (bytes / RESERVE_PARTS).min(max_piece_bytes) / BLOCK as u64 * BLOCK as u64;
         let names = list_pieces(&*disk)?;
@@ -105,7 +105,7 @@ impl Reserve {
         self.has_quota.store(true, Ordering::Relaxed);
     }
 
-    /// Runs `write`, first releasing a piece if the disk is full. No piece is recreated while it runs.
+    /// Runs `write`, first deleting a reserve file if the disk is full. None is recreated while `write` runs.
     pub fn with_free_space<T>(&self, write: impl FnOnce() -> T) -> T {
         let _guard = self.resize_lock.lock();
         if self.piece_count.load(Ordering::Relaxed) > 0 && !self.can_allocate(self.piece_bytes) {
@@ -114,8 +114,8 @@ impl Reserve {
         write()
     }
 
-    /// Releases enough pieces to fit `bytes`, for a write that will free more. Fails without releasing any if `spare`
-    /// bytes would not remain.
+    /// Deletes enough reserve files to fit `bytes`, for a write that will free more. Fails without deleting any if
+    /// `min_spare_bytes` would not remain.
     pub fn lend<T>(&self, bytes: u64, spare: u64, write: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
         let _guard = self.resize_lock.lock();
         let obtainable = self
@@ -131,7 +131,7 @@ impl Reserve {
         write()
     }
 
-    /// Releases and recreates pieces as needed until [`Reserve::stop`] is called.
+    /// Deletes and recreates reserve files as needed until [`Reserve::stop`] is called.
     pub fn maintain(&self) {
         if self.piece_bytes == 0 {
             return;
@@ -175,8 +175,8 @@ impl Reserve {
         available < self.piece_bytes / EXHAUSTED_DIVISOR
     }
 
-    /// Decides the next action. If the disk was also full at the last check, the process that filled it has hit the
-    /// limit by now.
+    /// Decides whether to delete or recreate a reserve file. One is deleted only if the disk is full at two consecutive
+    /// checks, so that the process filling it does not take that space too.
     fn next_action(&self, available: u64, was_exhausted: bool) -> ReserveAction {
         let piece_count = self.piece_count.load(Ordering::Acquire);
         if piece_count > 0 && was_exhausted && self.is_exhausted(available) {
@@ -194,9 +194,9 @@ impl Reserve {
         if has_ample_space { SLOW_POLL_INTERVAL } else { FAST_POLL_INTERVAL }
     }
 
-    /// Recreates missing pieces as far as space allows, leaving the free parts free.
+    /// Recreates missing reserve files, as long as `FREE_PARTS` parts of the reserve remain as free space.
     fn restore(&self) -> io::Result<()> {
-        // Another thread is using the space of a released piece.
+        // Do nothing if another thread is using the space of a deleted reserve file.
         let Some(_guard) = self.resize_lock.try_lock() else { return Ok(()) };
         while self.next_action(self.disk.available()?, false) == ReserveAction::Allocate
             && !self.is_unsupported.load(Ordering::Relaxed)
@@ -246,7 +246,7 @@ impl Reserve {
     }
 }
 
-/// Deletes pieces until the disk has enough free space for startup.
+/// Deletes reserve files until the disk has enough free space for startup.
 pub(crate) fn free_space_for_startup(disk: &dyn Disk) -> io::Result<()> {
     let mut pieces = list_pieces(disk)?;
     while disk.available()? < STARTUP_BYTES
@@ -261,7 +261,7 @@ fn piece_name(number: u64) -> String {
     format!("{FILE_PREFIX}{number}")
 }
 
-/// Returns the names of the piece files, sorted.
+/// Returns the names of the reserve files, sorted.
 fn list_pieces(disk: &dyn Disk) -> io::Result<Vec<String>> {
     let mut names = disk.list()?;
     names.retain(|name| name.starts_with(FILE_PREFIX));
@@ -302,7 +302,7 @@ mod tests {
         for piece in 1..=RESERVE_PARTS - FREE_PARTS {
             reserve.with_free_space(|| {
                 assert_eq!(disk.available().unwrap(), PIECE_BYTES);
-                // The piece is not recreated while its space is in use.
+                // The deleted reserve file is not recreated while its space is in use.
                 assert!(!reserve.leaves_room_for(0).unwrap());
                 let table = disk.create(&format!("table-{piece}")).unwrap();
                 table.write_at(&vec![2; PIECE_BYTES as usize], 0).unwrap();
@@ -329,7 +329,7 @@ mod tests {
         assert_eq!(reserve.next_action(almost_empty, true), ReserveAction::Release);
         assert_eq!(reserve.next_action(PIECE_BYTES, true), ReserveAction::Wait);
         reserve.release_piece();
-        // Recreating a piece needs more space than releasing it freed.
+        // Recreating a reserve file needs more space than deleting it freed.
         assert_eq!(reserve.next_action(almost_empty + PIECE_BYTES, false), ReserveAction::Wait);
         assert_eq!(reserve.next_action((FREE_PARTS + 1) * PIECE_BYTES, false), ReserveAction::Allocate);
         reserve.piece_count.store(0, Ordering::Relaxed);

@@ -29,8 +29,8 @@ pub(super) enum ReserveLoan {
 }
 
 impl ReserveLoan {
-    /// Infers the state of the last file when a volume is opened. A borrowed file has no new frames, and the reserve is
-    /// short.
+    /// Infers at startup whether the last file was borrowed from the reserve. It was if it has no new frames and the
+    /// reserve is incomplete.
     pub fn detect(has_new_frames: bool, reserve: &Reserve) -> io::Result<Self> {
         Ok(if has_new_frames || reserve.leaves_room_for(0)? {
             Self::NotBorrowed
@@ -40,7 +40,7 @@ impl ReserveLoan {
     }
 }
 
-/// A staged round that is set aside while it waits for disk space.
+/// A staged write that is set aside while it waits for disk space.
 pub(super) struct SuspendedRound {
     round: RoundBuilder,
     staged: Vec<Option<(u64, u32)>>,
@@ -87,8 +87,8 @@ impl Volume {
         locations: &mut Vec<Option<FrameLocation>>,
         may_borrow: bool,
     ) -> Result<(), WriteError> {
-        // One file is borrowed for compaction and another to roll to. The records written before that roll must fit in
-        // the first.
+        // Leave room in a borrowed file for the metadata records that must be rewritten before compacted files are
+        // released.
         let records = self.promises.len() + self.doubts.len() + 2 * self.tails.len();
         let release_bytes = padded_round_len((records * RECORD_BYTES) as u64)
             + self.config.file_bytes / STARTUP_SPACE_DIVISOR;

@@ -16,11 +16,11 @@ use crate::round::{CrcSeed, ROUND_HEADER_BYTES, RoundHeader};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScannedFile {
     pub header: Result<FileHeader, FileHeaderError>,
-    /// The rounds of the file's current generation, in order.
+    /// The write rounds since the file was last recycled, in order.
     pub rounds: Vec<ScannedRound>,
 }
 
-/// A round whose header is intact.
+/// A round (the entries of one write and fsync) whose header is intact.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScannedRound {
     pub header: RoundHeader,
@@ -30,7 +30,7 @@ pub struct ScannedRound {
     pub entries: Vec<ScannedEntry>,
 }
 
-/// An entry of a round.
+/// A frame or metadata record found by scanning a volume file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ScannedEntry {
     Frame {
@@ -82,7 +82,7 @@ impl ScannedEntry {
 }
 
 impl ScannedRound {
-    /// Returns the offset at which the next round starts.
+    /// Returns the byte offset at which the next write round starts.
     pub fn end(&self) -> u64 {
         self.header.offset + self.header.padded_len()
     }

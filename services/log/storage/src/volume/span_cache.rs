@@ -1,4 +1,4 @@
-//! Caches large spans of volume files, read with direct I/O, for readers that are far behind.
+//! Caches spans (large aligned chunks of volume files), read with direct I/O, for readers that are far behind.
 //!
 //! A link reads one shard's frames and then the other shards' frames between them. The log is written with direct I/O,
 //! so going through the page cache would fill, copy and discard each page. Unsynced data is never cached, and
@@ -25,7 +25,7 @@ pub(super) struct SpanCache {
     pub span_bytes: u64,
     cached: Mutex<VecDeque<CachedSpan>>,
     buffers: Arc<Mutex<Vec<AlignedBuf>>>,
-    /// File and number of the span after the most recently used one.
+    /// File number and span number of the span to prefetch, which follows the most recently used one.
     prefetch_target: Mutex<Option<(u64, u64)>>,
     is_used: AtomicBool,
 }
@@ -75,7 +75,7 @@ impl SpanCache {
         read
     }
 
-    /// Marks the span after this one as the prefetch target.
+    /// Records that span `number` of `file` was read, so that the next span is prefetched.
     pub fn record_use(&self, file: u64, number: u64) {
         *self.prefetch_target.lock() = Some((file, number.saturating_add(1)));
     }

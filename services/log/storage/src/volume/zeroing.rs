@@ -33,7 +33,7 @@ impl AverageCost {
 }
 
 impl ZeroingBenefit {
-    /// Records the time to write and sync a large round, over zeros or into preallocated space.
+    /// Records the time for a large write and its fsync, over zeros or into preallocated space.
     pub fn record_round(&mut self, is_over_zeros: bool, bytes: u64, elapsed: Duration) {
         if is_over_zeros { &mut self.zeroed_write } else { &mut self.preallocated_write }.add(bytes, elapsed);
     }

@@ -6,11 +6,11 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The most bytes of a round that may be written inline.
+/// Maximum size of a write that the submitting thread may perform itself.
 pub(super) const MAX_INLINE_BYTES: u64 = 64 * 1024;
-/// An inline round slower than this delays the submitting thread's other work too much.
+/// An inline write slower than this delays the submitting thread's other work too much.
 const SLOW_ROUND_THRESHOLD: Duration = Duration::from_micros(500);
-/// Pause in inline writing after a slow round; doubles with each further one.
+/// Pause in inline writing after a slow write; doubles with each further one.
 const BASE_BACKOFF: Duration = Duration::from_millis(125);
 const MAX_BACKOFF_EXPONENT: u32 = 6;
 
@@ -21,7 +21,7 @@ pub(super) type InlineNotifier = Arc<dyn Fn() + Send + Sync>;
 #[derive(Default)]
 pub(super) struct InlineWriter {
     notify: Option<InlineNotifier>,
-    /// Incremented by each slow round and decremented by each fast one.
+    /// Incremented by each slow inline write and decremented by each fast one.
     backoff_exponent: u32,
     paused_until: Option<Instant>,
 }

@@ -1,4 +1,4 @@
-//! Batches the submissions of all shards into rounds (group commit).
+//! Batches the submissions of all shards into rounds of one write and fsync each (group commit).
 //!
 //! There is no linger timer: whatever arrives during one round's write and sync forms the next round. A submission
 //! completes only after its last entry is synced, and the writer never continues after a failure.
@@ -33,7 +33,7 @@ const LEFTOVER_ERASE_DELAY: Duration = Duration::from_secs(5);
 /// Timing settings of the writer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriterConfig {
-    /// Idle time after which an empty round is written.
+    /// Idle time after which an empty write round is appended, as proof that the previous write was synced.
     pub idle_delay: Duration,
     /// Interval between retries while the disk is full.
     pub full_retry_interval: Duration,
@@ -111,7 +111,7 @@ struct Queue {
     /// Total encoded size of `submissions`.
     bytes: u64,
     inline: InlineWriter,
-    /// Time of the last round, from which the empty round is scheduled.
+    /// Time of the last write, from which the idle delay is measured.
     last_round: Option<Instant>,
     /// The writer thread is waiting without a timeout.
     parked: bool,
@@ -170,7 +170,8 @@ impl VolumeWriter {
             if let Err(error) = result {
                 on_fatal(error);
             }
-            // These threads hold at most a partial file, and a panic in them is already reported.
+            // Ignore the join results: these threads leave at most a partial file, and a panic in them is already
+            // reported.
             let _ = (pool_thread.join(), reserve_thread.join());
         };
         let thread = thread::Builder::new().name("volume-writer".into()).spawn(writer)?;
@@ -203,10 +204,10 @@ impl WriterHandle {
         }
     }
 
-    /// Lets the caller's threads write small rounds while the disk is fast.
+    /// Lets submitting threads perform small writes themselves while the disk is fast.
     ///
     /// `notify` runs on the submitting thread and must arrange for [`WriterHandle::write_inline`] to be called soon;
-    /// everything queued by then forms one round. It is called once more when the writer stops.
+    /// everything queued by then is written together. It is called once more when the writer stops.
     pub fn set_inline_writer(&self, notify: impl Fn() + Send + Sync + 'static) {
         self.shared.queue.lock().inline.set(Arc::new(notify));
     }
@@ -311,7 +312,7 @@ impl WriterHandle {
         self.shared.pool.recycle(file, reader.remove_file(file))
     }
 
-    /// Returns the bytes of rounds written since startup.
+    /// Returns the bytes written to the volume since startup.
     pub fn written_bytes(&self) -> u64 {
         self.shared.pool.written_bytes()
     }
@@ -321,13 +322,15 @@ impl WriterHandle {
         self.shared.pool.reused_count()
     }
 
-    /// Returns the number of non-empty rounds synced since startup.
+    /// Returns the number of non-empty rounds (one write and fsync each) since startup.
     pub fn synced_rounds(&self) -> u64 {
         self.shared.synced_rounds.load(Ordering::Relaxed)
     }
 
-    /// Whether the writer's thread is waiting for work with no empty round due. Stays true after a wake-up until the thread runs.
-    /// While it runs, the thread takes everything that is queued, including submissions that were offered to the inline writer.
+    /// Whether the writer thread is waiting for work without a timeout. Remains true after a wake-up until the thread
+    /// runs.
+    ///
+    /// A running thread takes everything that is queued, including submissions that were offered to the inline writer.
     pub fn is_parked(&self) -> bool {
         self.shared.queue.lock().parked
     }
@@ -362,7 +365,8 @@ impl Shared {
         }
     }
 
-    /// Waits for work or, if an empty round is still due, until its deadline.
+    /// Waits for submissions, but at most `idle_delay` if the last write still needs an empty round to confirm its
+    /// sync.
     fn wait(&self, mut queue: MutexGuard<'_, Queue>, last_round_is_empty: bool, idle_delay: Duration) {
         if last_round_is_empty {
             queue.parked = true;
@@ -441,7 +445,7 @@ fn run_pool_filler(shared: &Shared, config: WriterConfig, on_fatal: &(dyn Fn(io:
         if since.elapsed() >= LEFTOVER_ERASE_DELAY {
             since = Instant::now();
             result = shared.round_writer.lock().as_mut().map_or(Ok(()), RoundWriter::erase_leftovers);
-            // Delete the files outside the writer's lock, so that no round waits.
+            // Delete the files outside the writer's lock, so that writes are not delayed.
             result = result.and_then(|()| shared.pool.remove_recycled());
         }
         if is_short {

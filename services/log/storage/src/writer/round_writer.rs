@@ -22,7 +22,7 @@ struct PendingSubmission {
     next_entry: usize,
     /// Number of entries whose locations are known.
     written_entries: usize,
-    /// Marks the skipped entries; empty in the usual case that none is skipped.
+    /// Marks the frames that need not be written because a queued truncation drops them. Empty if there are none.
     skipped: Vec<bool>,
     locations: Vec<Option<FrameLocation>>,
 }
@@ -51,7 +51,8 @@ impl RoundWriter {
         self.volume.last_round_is_empty()
     }
 
-    /// Writes the empty round. A lack of space is ignored, since the next round proves the previous one just as well.
+    /// Writes an empty round as proof that the previous write was synced. A full disk is ignored, because any later
+    /// write proves that too.
     pub fn write_idle(&mut self) -> io::Result<()> {
         match self.volume.write_idle_round() {
             Ok(_) | Err(WriteError::NoSpace) => Ok(()),
@@ -73,7 +74,7 @@ impl RoundWriter {
         self.volume.erase_current_leftovers()
     }
 
-    /// See [`Volume::write_priority`].
+    /// See [`Volume::write_priority_entries`].
     pub fn write_priority(
         &mut self,
         entries: &[Entry],
@@ -144,7 +145,7 @@ impl RoundWriter {
         let mut queue = shared.queue.lock();
         queue.inline.record_round(ended - start, ended);
         queue.last_round = Some(ended);
-        // The writer thread must retry and report a failure, and schedule the empty round.
+        // Wake the writer thread if it must retry, report a failure, write more, or start its idle timer.
         result.is_err() || !self.is_drained() || !queue.submissions.is_empty() || queue.parked
     }
 
@@ -209,7 +210,7 @@ impl PendingSubmission {
         self.skipped.get(index).copied().unwrap_or(false)
     }
 
-    /// Skips the shard's unstaged frames from seq `from` on, among the entries before `until`.
+    /// Skips the shard's unstaged frames from seq `from` on, among the entries before `end_index`.
     fn skip(&mut self, shard: ShardId, from: Seq, until: usize) {
         let until = until.min(self.submission.entries.len());
         for index in self.next_entry..until {

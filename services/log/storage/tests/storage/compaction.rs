@@ -139,7 +139,7 @@ fn compaction_bounds_volume_size() {
     let live: u64 =
         shards().flat_map(|shard| harness.live_frames(shard)).map(|frame| frame.encoded_len() as u64).sum();
     let stored_bytes = volume.reader().stored_bytes();
-    // Rounds are padded to blocks; the frames are small here.
+    // Allow for overhead, because each write is padded to whole blocks and these frames are small.
     assert!(stored_bytes < 3 * live + 8 * CONFIG.file_bytes, "{stored_bytes} bytes hold {live}");
 }
 
@@ -166,7 +166,7 @@ fn truncated_frames_do_not_pin_file() {
     assert!(harness.recover().log_ends().get(&removed_shard()).is_none_or(|end| *end == Seq::ZERO));
 }
 
-/// Earlier replay points wait for truncated frames that are never applied, but must not block later points.
+/// A replay point that waits for frames which were truncated is never saved, but must not block later points.
 #[test]
 fn truncated_frames_do_not_block_replay_points() {
     for files in [1, 300] {
@@ -237,8 +237,8 @@ fn truncation_survives_restart_at_replay_point() {
     );
 }
 
-/// A checkpoint may cover a released frame and the next one, whose file still exists. That frame does not chain to the
-/// truncated frame before it, which is not damage.
+/// A checkpoint may cover a released frame and the next one, whose file still exists. The surviving frame's chain hash
+/// then does not follow from the truncated frame before it, which must not count as damage.
 #[test]
 fn checkpoint_may_cover_frame_still_on_disk() {
     let mut harness = Harness::new(7, Coverage::default());
@@ -494,7 +494,7 @@ impl Harness {
         for shard in shards() {
             let log = self.logs.entry(shard).or_default();
             let mark = self.index.applied(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
-            // A round in flight at the power cut may have survived, although the model treats it as lost.
+            // The log may be longer than the model's, because a write in flight at the power cut may have survived.
             assert!(mark.0 >= log.len() as u64, "seed {seed}: {shard} has {mark} of {}", log.len());
             let mut next = Seq(1);
             for (first, location) in self.index.locations(shard, Seq(1), usize::MAX).expect("places") {

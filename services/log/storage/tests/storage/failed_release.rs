@@ -11,7 +11,7 @@ const CONFIG: VolumeConfig =
 #[test]
 fn retains_file_if_rewriting_promises_fails() {
     let promise = |no| Promise { shard: shard(no), epoch: LeaderEpoch(2), boot: Boot(1) };
-    // Enough for several sectors, so that the failed round can be torn.
+    // Use enough promise records to span several sectors, so that the failed write can be torn.
     let promises: Vec<Promise> = (0..40).map(promise).collect();
     for seed in seeds(32) {
         let disk = formatted_disk(seed);

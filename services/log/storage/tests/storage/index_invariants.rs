@@ -181,7 +181,7 @@ fn retains_last_five_batches_of_highest_epoch() {
         let state = index.producer(lane, id).expect("a producer").expect("known");
         (state.epoch.0, state.batches.iter().map(|batch| batch.first_sequence).collect::<Vec<_>>())
     };
-    // The result is the same for single-frame runs and longer ones.
+    // The producer state is the same whether frames are applied singly or together.
     for frame in &frames[..6] {
         index.apply(shard, std::slice::from_ref(frame)).expect("a frame");
     }
@@ -212,8 +212,8 @@ fn concurrent_appliers_apply_each_run_once() {
                     let apply = |run: &[FrameEffects]| loop {
                         match index.apply(shard, run) {
                             Ok(()) => return true,
-                            // Wait if an earlier run is still missing; give up if the other thread has applied this
-                            // one.
+                            // Retry while earlier frames are missing, and give up if the other thread has already
+                            // applied these.
                             Err(IndexError::OutOfOrder { expected, got, .. }) if expected < got => {
                                 std::thread::yield_now();
                             }

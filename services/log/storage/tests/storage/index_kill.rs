@@ -20,13 +20,13 @@ use meridian_types::Seq;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-/// Set in the child process to "SEED ROUND DIR".
+/// Environment variable that marks the child process. Its value is "SEED KILL_NUMBER DIR".
 const CHILD_ENV: &str = "MERIDIAN_TEST_INDEX_CHILD";
 /// The line that separates the output of the test harness from that of the child.
 const START_MARKER: &str = "started";
 const FIRST_LINE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Marks keyed by index in [`shards`], which keeps the output lines short.
+/// Each shard's applied seq, keyed by its index in [`shards`] to keep the output lines short.
 type Marks = BTreeMap<usize, Seq>;
 
 fn parse_number(text: &str) -> u64 {
@@ -101,7 +101,7 @@ fn flushed_rows_survive_kills() {
             let durable = mark_in(&flushed).max(mark_in(&marks_at_open));
             let context = format!("seed {seed}, kill {round}, shard {shard}");
             assert!(actual >= durable, "{context}: {actual} is applied, {durable} was flushed");
-            // One run may have been applied but not yet reported.
+            // Allow up to 30 more frames, because the child may have applied them without yet reporting it.
             let reported = mark_in(&applied).max(durable);
             assert!(
                 actual.0 <= reported.0 + 30,

@@ -208,7 +208,7 @@ impl Harness {
         }
     }
 
-    /// Writes one round of new frames, sometimes after truncating unapplied ones.
+    /// Writes and syncs a few new frames, sometimes after truncating unapplied ones.
     fn append(&mut self, volume: &mut Volume) -> Result<(), WriteError> {
         let mut logs = self.logs.clone();
         let mut entries = Vec::new();
@@ -337,7 +337,7 @@ fn shards() -> impl Iterator<Item = ShardId> {
     (0..SHARDS).map(|no| ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(no) })
 }
 
-/// Builds the frame after `last`. Each shard has one lane in this test.
+/// Builds the frame after `last_header`. Each shard has one lane in this test.
 fn next_frame(shard: ShardId, last: Option<&FrameHeader>, rng: &mut StdRng) -> Frame {
     let fields = FrameHeader {
         kind: FrameKind::Events,

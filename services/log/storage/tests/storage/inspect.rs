@@ -195,7 +195,7 @@ fn reports_torn_tail_like_recovery() {
     assert_eq!(report.startup_recovery, recovered);
 }
 
-/// Rounds lost with a missing file are not attributed to the neighbouring files.
+/// Data lost with a missing file is attributed to that file, not to its neighbours.
 #[test]
 fn reports_missing_file_numbers() {
     let disk = formatted_disk(1);
@@ -273,7 +273,7 @@ fn works_read_only_and_fails_like_startup() {
     let name = meridian_storage::volume::file_name(1);
     assert!(read_only.open(&name).unwrap().write_at(&[1], 0).is_err());
 
-    // A file truncated after its last round has lost nothing; the next start rolls to a new file.
+    // A file cut short after its last write has lost no data, so it is not damaged.
     std::fs::File::options().write(true).open(dir.path().join(&name)).unwrap().set_len(10 * 4096).unwrap();
     let truncated = read(&read_only).unwrap();
     assert!(truncated.contents.files[0].is_truncated && truncated.full_recovery.damage.is_empty());

@@ -17,7 +17,7 @@ use rand::{RngExt, SeedableRng};
 
 const CONFIG: VolumeConfig =
     VolumeConfig { file_bytes: 16 * 4096, max_round_bytes: 8192, spare_files: 0, reserve_bytes: 0 };
-/// Aligns entries with blocks: a round takes two blocks, and the second starts with its promise.
+/// Payload size at which a write takes two blocks and the second block starts with its promise record.
 const PAYLOAD_BYTES: usize = BLOCK - 64 - 88;
 
 /// The acknowledged contents of one shard's log.
@@ -42,7 +42,7 @@ impl TestLog {
         Self { disk: formatted_disk(seed), frames: Vec::new(), promise: None, applied: Seq::ZERO }
     }
 
-    /// Two frames with a promise between them.
+    /// Builds the entries of the next write: two frames, and a promise to go between them.
     fn next_round(&self, payload: usize) -> (Vec<Frame>, Promise) {
         let mut chain = self.frames.last().map_or(Chain::GENESIS, |last| last.header.chain);
         let mut next = |seq: u64| {
@@ -133,7 +133,7 @@ fn stale_rounds_never_reappear() {
         for _ in 0..6 {
             let (mut volume, recovered) = log.open();
             if !log.matches_recovered(&volume, &recovered) {
-                // The in-flight round survived whole.
+                // The write in flight at the crash survived whole, so add it to the model.
                 let payload = recovered.shards[&shard_id()].last.expect("a frame").payload_len as usize;
                 let (frames, promise) = log.next_round(payload);
                 log.frames.extend(frames);
@@ -276,7 +276,7 @@ fn erases_leftovers() {
             log.release(&mut volume).expect("release files");
         }
         had_leftovers |= log.leftover_rounds() > 0;
-        // Only the current file may hold leftovers.
+        // Only the current file may still contain data from before it was recycled.
         let newest = volume.reader().end().0;
         for (file, _) in volume.reader().all_files() {
             let scanned = log.disk.contents(&file_name(file)).expect("a file");

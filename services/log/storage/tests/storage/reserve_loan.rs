@@ -14,7 +14,7 @@ use meridian_storage::{
 use meridian_types::{LogEpoch, Seq};
 
 const FILE: u64 = 64 * 4096;
-/// The reserve holds six pieces of half a file each.
+/// A volume whose disk reserve is six files, each half the size of a volume file.
 const CONFIG: VolumeConfig =
     VolumeConfig { file_bytes: FILE, max_round_bytes: 8 * 4096, spare_files: 1, reserve_bytes: 4 * FILE };
 const TIMEOUT: Duration = Duration::from_secs(20);

@@ -39,7 +39,7 @@ struct Harness {
     volume_disk: Arc<dyn Disk>,
     config: VolumeConfig,
     acknowledged: VolumeModel,
-    /// The expected state if the round in flight at the crash reached the disk.
+    /// The expected state if the write in flight at the crash reached the disk.
     with_in_flight: Option<VolumeModel>,
     /// Each shard's applied seq; frames up to it are never truncated.
     applied: Vec<u64>,
@@ -93,7 +93,7 @@ impl Harness {
             match in_flight.map(|model| (model.first_difference(&recovered, &reader, &applied), model)) {
                 Some((None, model)) => {
                     coverage.survived_unacknowledged += 1;
-                    // Recovery reported the round, so it now counts as acknowledged.
+                    // Recovery found the in-flight write, so it now counts as acknowledged.
                     self.acknowledged = model;
                 }
                 other => panic!(

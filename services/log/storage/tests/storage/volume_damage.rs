@@ -342,7 +342,7 @@ fn reports_hidden_log_start_as_missing() {
     let first = frame(shard(0), Seq(1), LogEpoch(1), Chain::GENESIS, vec![1; 10]);
     let second = frame(shard(0), Seq(2), LogEpoch(1), first.header.chain, vec![2; 10]);
     let location = volume.write_round(&[Entry::Frame(first)]).unwrap()[0].unwrap();
-    // A doubt covers the damage that its writer saw, but not damage that occurs later.
+    // A doubt record accounts only for damage that existed when it was written, not for later damage.
     volume.write_round(&[Entry::Doubt { shard: shard(0), from: Some(Seq(1)) }]).unwrap();
     volume.write_round(&[Entry::Frame(second), Entry::Doubt { shard: shard(0), from: None }]).unwrap();
     drop(volume);
@@ -359,7 +359,8 @@ fn reports_hidden_log_start_as_missing() {
     }
 }
 
-/// Frames after a promise may be from earlier epochs, so they do not reveal it.
+/// Recovery must report that damage may have hidden a promise, because later frames may be from earlier epochs and
+/// cannot rule it out.
 #[test]
 fn reports_possibly_hidden_promise() {
     let disk = formatted_disk(1);
@@ -381,7 +382,8 @@ fn reports_possibly_hidden_promise() {
     assert!(!is_hidden());
 }
 
-/// A replica in doubt may truncate more than it lost. The frames that it then receives again are not missing.
+/// A replica that may have lost frames can truncate more than it lost. Frames that it then receives again must not be
+/// reported as missing.
 #[test]
 fn frame_replaced_below_doubt_is_not_missing() {
     let disk = formatted_disk(1);
@@ -431,7 +433,8 @@ fn falls_back_to_last_intact_applied_mark() {
     assert_eq!(marks(), (Seq(2), Seq(1), Some(Seq(1))));
 }
 
-/// A doubt covers only the damage that its writer saw. Later damage is revealed by the truncation point.
+/// A doubt record accounts only for earlier damage. Frames damaged later are still reported, because the truncation
+/// record shows that they existed.
 #[test]
 fn reports_new_damage_before_old_doubt() {
     let disk = formatted_disk(1);

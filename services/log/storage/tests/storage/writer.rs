@@ -25,12 +25,12 @@ struct Fixture {
     fatal: Receiver<io::Error>,
 }
 
-/// Selects the thread that writes small rounds.
+/// Selects the thread that performs small write rounds (one write and fsync each).
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum WriteMode {
-    /// The writer thread writes all rounds.
+    /// The volume's writer thread performs every write.
     Thread,
-    /// An inline writer writes the small rounds.
+    /// A separate thread performs small writes by calling `write_inline`.
     Inline,
 }
 
@@ -56,7 +56,7 @@ test_both_modes! {
     out_of_order_frame_is_fatal,
 }
 
-/// Starts a thread that writes small rounds inline for the rest of the test.
+/// Starts a thread that calls `write_inline` whenever the volume writer notifies it.
 fn spawn_inline_writer(handle: &WriterHandle) {
     let (notify_tx, notify_rx) = channel();
     handle.set_inline_writer(move || _ = notify_tx.send(()));
@@ -84,7 +84,7 @@ fn submit(handle: &WriterHandle, shard: ShardId, entries: Vec<Entry>) -> Receive
     receiver
 }
 
-/// The frames 1..=n of a shard.
+/// Builds a shard's frames with seqs `1..=frame_count`.
 fn build_log(shard: ShardId, n: u64, len: usize) -> Vec<Frame> {
     let mut model = VolumeModel::default();
     for _ in 0..n {
@@ -172,18 +172,18 @@ fn acknowledges_only_after_sync(mode: WriteMode) {
     }
 }
 
-/// Covers fault 9: a failed sync is never retried.
+/// A failed fsync is never retried (fault 9 of the fault model).
 fn failed_sync_stops_writer_without_acknowledging(mode: WriteMode) {
     let fixture = start(formatted_disk(1), mode);
     let log = build_log(shard(0), 3, 10);
     submit(&fixture.handle, shard(0), vec![Entry::Frame(log[0].clone())]).recv_timeout(TIMEOUT).unwrap();
-    // Otherwise the failing sync could belong to the file pool thread.
+    // Wait for the file pool thread to finish, so that the injected sync failure hits the writer.
     wait_for_spare_file(&fixture);
     fixture.disk.fail_sync(0);
     let second = submit(&fixture.handle, shard(0), vec![Entry::Frame(log[1].clone())]);
     assert_eq!(fixture.fatal.recv_timeout(TIMEOUT).unwrap().to_string(), "simulated EIO");
     fixture.thread.join().unwrap();
-    // The disk works again; the writer does not.
+    // The disk works again, but the stopped writer must not acknowledge new submissions.
     let third = submit(&fixture.handle, shard(0), vec![Entry::Frame(log[2].clone())]);
     assert_eq!(second.recv_timeout(TIMEOUT), Err(RecvTimeoutError::Disconnected));
     assert_eq!(third.recv_timeout(TIMEOUT), Err(RecvTimeoutError::Disconnected));
@@ -217,11 +217,11 @@ fn blocks_on_full_disk_and_resumes(mode: WriteMode) {
     fixture.thread.join().unwrap();
 }
 
-/// Fault 35, in the queue: frames that a later truncation drops are not written at all.
+/// Queued frames that a later truncation drops are never written (fault 35 of the fault model).
 fn skips_queued_frames_dropped_by_truncation(mode: WriteMode) {
     let fixture = start(formatted_disk(1), mode);
     let old = build_log(shard(0), 6, 100);
-    // Block the writer in a callback while the rest is queued.
+    // Block the writer in a flush callback, so that the following submissions queue up.
     let (resume_tx, resume_rx) = channel::<()>();
     let entries = old[..2].iter().cloned().map(Entry::Frame).collect();
     let on_flushed = Box::new(move |_| resume_rx.recv().unwrap());
@@ -258,14 +258,15 @@ fn skips_queued_frames_dropped_by_truncation(mode: WriteMode) {
     assert_eq!(volume.reader().read(truncation[2].unwrap()).unwrap(), replacement);
 }
 
-/// Exactly one empty round, which distinguishes a torn tail from damage, follows 20 ms after the last write.
+/// 20 ms after its last write, the writer appends one empty write round, which lets recovery tell a torn tail from
+/// damage.
 fn writes_one_empty_round_when_idle(mode: WriteMode) {
     let fixture = start(formatted_disk(1), mode);
     let frame = build_log(shard(0), 1, 10).remove(0);
     wait_for_spare_file(&fixture);
     let before = fixture.disk.ops();
     submit(&fixture.handle, shard(0), vec![Entry::Frame(frame)]).recv_timeout(TIMEOUT).unwrap();
-    // A write and a sync for the round, a write and a sync for the empty one.
+    // Expect four disk operations: a write and an fsync for the frame, and again for the empty write round.
     wait_for("the empty round", || fixture.disk.ops() == before + 4);
     std::thread::sleep(Duration::from_millis(120));
     assert_eq!(fixture.disk.ops(), before + 4);
@@ -298,15 +299,16 @@ fn completing_thread(handle: &WriterHandle, frames: &[Frame]) -> String {
 fn writes_only_small_rounds_inline() {
     let fixture = start(formatted_disk(1), WriteMode::Inline);
     let log = build_log(shard(0), 80, 1000);
-    // A running thread takes whatever is queued, so only a parked one is certain to leave a submission to the inline writer.
+    // Wait for the writer thread to park, because a running thread would take the submission from the inline writer.
     wait_for("the parking of the thread", || fixture.handle.is_parked());
     assert_eq!(completing_thread(&fixture.handle, &log[..1]), "inline");
-    // Either may write these: the first round wakes the thread to schedule the empty round, and a slow round pauses inline writing.
+    // Either thread may write these frames: the first write woke the writer thread, and a slow write pauses inline
+    // writing.
     for frame in log[1..12].chunks(1) {
         completing_thread(&fixture.handle, frame);
     }
     assert_eq!(completing_thread(&fixture.handle, &log[12..79]), "volume-writer", "more than 64 KiB");
-    // The 256 KiB file now has less space left than two maximum-size inline rounds.
+    // The writer thread takes over, because the 256 KiB file has no space for two more maximum-size inline writes.
     assert_eq!(completing_thread(&fixture.handle, &log[79..]), "volume-writer", "the next file is near");
     fixture.handle.shutdown();
     fixture.thread.join().unwrap();

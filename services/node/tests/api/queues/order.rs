@@ -12,7 +12,7 @@ async fn preserves_key_order_across_partition_increase() {
     let node = TestNode::start().await;
     node.create_stream("jobs", 2).await;
     put_queue(&node, v1::QueueSettings { ordered_by_key: true, ..Default::default() }).await;
-    // More events than the queue reads ahead.
+    // Publish more events than the queue reads ahead.
     let (keys, steps) = (500, 12);
     for step in 0..steps {
         if step == steps / 2 {
@@ -51,7 +51,7 @@ async fn preserves_key_order_across_partition_increase() {
     assert_eq!(handled.values().find(|steps| !steps.is_sorted()), None);
 }
 
-/// A link serves shards with a small backlog first, so the key's newer event arrives long before its older one.
+/// A mirror link serves shards with a small backlog first, so a key's newer event arrives long before its older one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn preserves_moved_key_order_during_mirror_catch_up() {
     let mut nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
@@ -69,7 +69,7 @@ async fn preserves_moved_key_order_during_mirror_catch_up() {
     let large = "x".repeat(512 * 1024);
     us.publish_values("ballast", same_shard_partition, &[large.as_str(); 64]).await;
     for (partition, value) in [(0, "older"), (added, "newer")] {
-        // Between lanes, the order is only as exact as the clock.
+        // Sleep so that timestamps differ, because events in different lanes are ordered only by the clock.
         tokio::time::sleep(Duration::from_millis(5)).await;
         let event = v1::Event { key: Some("k".into()), partition: Some(partition), ..value_event(value) };
         us.publish(publish_request("jobs", vec![event])).await.unwrap();

@@ -23,7 +23,7 @@ async fn default_dead_letters_do_not_reach_another_team() {
     let error = queues(&node).receive(implicit).await.map_err(api_error);
     assert_reason(error, Reason::PermissionDenied, "jobs.eu.dead is the other team's");
 
-    // A queue keeps the default name from release 0.2.0, which needs no extra permission.
+    // A queue keeps its default dead-letter stream name from release 0.2.0 without needing extra permission.
     let old = v1::QueueSettings { dead_letters: "jobs.us.old.dead".into(), ..Default::default() };
     owner.put_queue("jobs", "us.old", old, StartFrom::Start).await.unwrap();
     assert_eq!(create("us.old").await.unwrap().0.dead_letters, "jobs.us.old.dead");

@@ -13,7 +13,7 @@ use rpds::RedBlackTreeMapSync;
 use super::error::{CatalogError, CatalogErrorCode as Code};
 use super::rows::ServiceAccountRow;
 
-/// Limited because every node holds all accounts in memory.
+/// Size limit of a service account's description, because every node keeps all accounts in memory.
 const MAX_DESCRIPTION_BYTES: usize = 256;
 
 /// Service accounts, API keys and grants. Cheap to clone, because versions share unchanged data.
@@ -64,7 +64,7 @@ impl Access {
     /// Checks that `principal` has `permission` on `resource`.
     ///
     /// # Errors
-    /// [`Denied`] names the missing permission.
+    /// [`AccessDenied`] names the missing permission.
     pub fn authorize(
         &self,
         principal: &PrincipalName,
@@ -109,7 +109,7 @@ impl Access {
         self.homes.range::<PrincipalName, _>(after)
     }
 
-    /// The tenant that a principal's requests use now, if this grant would change that.
+    /// Returns the tenant that the principal's requests default to, if adding `grant` would change that default.
     pub fn tenant_displaced_by(&self, grant: &Grant) -> Option<TenantName> {
         let [current] = <[TenantName; 1]>::try_from(self.grants.tenants_of(&grant.principal)?).ok()?;
         // A principal with a grant on the whole cluster uses the default tenant.
@@ -223,7 +223,8 @@ impl Access {
         deleted
     }
 
-    /// Removes what refers to a deleted tenant, so that a new tenant of that name inherits nothing.
+    /// Removes the grants and home tenants that refer to a deleted tenant, so that a new tenant of that name inherits
+    /// nothing.
     pub(super) fn remove_tenant(&mut self, tenant: &TenantName) {
         self.grants.remove_tenant(tenant);
         let others = self.homes.iter().filter(|(_, home)| home.tenant != *tenant);

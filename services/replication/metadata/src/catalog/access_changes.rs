@@ -43,7 +43,8 @@ pub(super) fn system_tenant_error() -> CatalogError {
 }
 
 impl Catalog {
-    /// Whether `principal` may publish to at least one stream of `tenant`. False if it was deleted.
+    /// Whether `principal` may publish to at least one stream of `tenant`. False if the principal or the tenant was
+    /// deleted.
     pub fn can_publish_in(&self, principal: &str, tenant: TenantId) -> bool {
         let resolved = principal.parse::<PrincipalName>().ok().zip(self.tenant(tenant));
         resolved.is_some_and(|(principal, tenant)| {

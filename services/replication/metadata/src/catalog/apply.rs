@@ -25,11 +25,12 @@ use super::rows::{NodeRow, RegionRow, StreamRow, StreamSettings, TenantRow};
 use super::state::{BootstrapInfo, Catalog, MAX_RECORDED_REPLIES, RecordedReply};
 use crate::catalog::FeatureLevel;
 
-/// A cluster's stream ids start at one of this many offsets, which are `STREAM_ID_RANGE_SIZE` apart.
+/// Number of possible values for a cluster's first stream id. The values are `STREAM_ID_RANGE_SIZE` apart.
 const STREAM_ID_RANGES: u64 = 1_000_000;
 const STREAM_ID_RANGE_SIZE: u64 = 1_000;
 
-/// Number of earlier partition counts recorded per stream. A retry arrives long before this many further increases.
+/// Number of earlier partition counts recorded per stream. This is enough because a retried publish arrives long before
+/// 16 more partition increases.
 const MAX_PARTITION_HISTORY: usize = 16;
 
 /// The feature level that `change` needs. A command added by a later build takes the next level.
@@ -52,8 +53,8 @@ fn required_level(change: &Change) -> FeatureLevel {
     }
 }
 
-/// Returns the id of a cluster's first stream. It differs between most clusters, so a cluster restored from a backup
-/// rejects the cursors of the lost one.
+/// Returns the id of a cluster's first stream. The id differs between most clusters, so that a cluster restored from a
+/// backup rejects the cursors of the original cluster.
 fn first_stream_id(cluster: ClusterUuid, feature_level: u32) -> u64 {
     if feature_level < FeatureLevel::MinRegions.number() {
         return 1;
@@ -195,7 +196,8 @@ impl Catalog {
             return Err(reject(Code::TenantNotFound, format!("tenant {tenant} does not exist")));
         }
         if let Some(stream) = self.stream_by_name(tenant, &name) {
-            // An application that creates its stream at every start need not know that it was protected since.
+            // Ignore deletion protection that was enabled later, so that an application can keep creating its stream
+            // at every start.
             let deletion_protection = settings.deletion_protection || stream.settings.deletion_protection;
             let settings = StreamSettings { deletion_protection, ..settings };
             if stream.settings != settings {

@@ -13,7 +13,7 @@ use super::reply::{Outcome, Reply};
 use super::rows::StreamSettings;
 use super::state::Catalog;
 
-/// Pending events are limited in number and size, because every node holds them in memory.
+/// Limit on audit events buffered in the catalog, because every node keeps them in memory.
 const MAX_PENDING_EVENTS: usize = 1000;
 const MAX_EVENT_BYTES: usize = 16 * 1024;
 
@@ -22,7 +22,7 @@ pub(super) fn change_audit(catalog: &mut Catalog, change: AuditChange, at: Times
         AuditChange::Open => return open_audit(catalog, at),
         AuditChange::Buffer(event) => {
             check_event(&event, catalog.pending_audit_events.size())?;
-            // Every successful command has its own revision, so the key is unique.
+            // The next revision is a unique map key, because every successful command increments the revision.
             catalog.pending_audit_events.insert_mut(catalog.revision + 1, event);
         }
         AuditChange::Published(numbers) => {

@@ -36,7 +36,7 @@ pub struct Billing {
     pub(super) credit_note_count: u64,
 }
 
-/// `Eq` holds because the protobuf messages contain no floats.
+/// Implementing `Eq` is sound because the protobuf messages contain no floats.
 impl Eq for Billing {}
 
 /// The metering settings, and the streams and incarnations that existed when metering started.
@@ -106,13 +106,14 @@ impl Billing {
         self.outbox.last_number()
     }
 
-    /// Iterates over the facts not yet known to be durable in the usage stream, oldest first.
+    /// Iterates over the billing facts (records of billing changes) not yet known to be durable in the usage stream,
+    /// oldest first.
     pub fn pending_facts(&self) -> impl Iterator<Item = &Arc<v1::BillingFact>> {
         self.outbox.pending()
     }
 
-    /// Increases with each change to an organisation or rate card, and with each invoice and credit note. A proposal
-    /// that was validated against these carries the version.
+    /// A counter that increases with each change to an organisation or rate card, and with each invoice and credit
+    /// note. Proposals carry it, so that the catalog can reject those based on stale terms.
     pub fn terms_version(&self) -> u64 {
         self.terms_version
     }
@@ -177,14 +178,14 @@ impl Billing {
         self.quota_version
     }
 
-    /// Queues a fact for the usage stream, if usage is metered.
+    /// Queues a billing fact (a record of a billing change) for the usage stream, if usage is metered.
     pub(super) fn record_fact(&mut self, fact: Fact, at: Timestamp) {
         if self.metering_start.is_some() {
             self.outbox.push(fact, at);
         }
     }
 
-    /// Queues a fact that affects invoices, and increments the terms version.
+    /// Queues a billing fact that affects invoices, and increments `terms_version`.
     pub(super) fn record_terms_fact(&mut self, fact: Fact, at: Timestamp) {
         self.terms_version += 1;
         self.record_fact(fact, at);
@@ -195,7 +196,8 @@ fn clone_row<T: Clone>(row: &Arc<T>) -> T {
     T::clone(row)
 }
 
-/// Returns `None` if billing was never used, so that the snapshot has the same bytes as older builds write.
+/// Converts the billing state for a snapshot. Returns `None` if billing was never used, so that the snapshot has the
+/// same bytes as older builds write.
 pub(super) fn to_snapshot(billing: &Billing) -> Option<v1::CatalogBillingState> {
     let start = billing.metering_start.as_deref();
     let origin = |(region, incarnation): (&RegionId, &Incarnation)| v1::Origin {
@@ -231,7 +233,7 @@ pub(super) fn to_snapshot(billing: &Billing) -> Option<v1::CatalogBillingState> 
     })
 }
 
-/// The inverse of [`to_snapshot`].
+/// Restores the billing state from a snapshot.
 pub(super) fn from_snapshot(state: Option<v1::CatalogBillingState>) -> Result<Billing, CatalogError> {
     let state = state.unwrap_or_default();
     let incarnation = |origin: &v1::Origin| {

@@ -1,7 +1,8 @@
-//! Changes of what is agreed, and of what is billed: budgets, rate cards, invoices and credit notes.
+//! Applies changes to budgets, rate cards, invoices and credit notes.
 //!
-//! The catalog reads no card and computes no invoice. Whoever proposes has done that, and says under which version of the terms: so
-//! nothing is sealed by prices that have changed meanwhile, and no price changes of a month that was sealed meanwhile.
+//! The catalog neither parses rate cards nor computes invoices. The proposer does both, and sends the version of the
+//! billing terms that it used. Checking that version prevents invoicing at stale prices, and repricing a month that was
+//! invoiced in the meantime.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,15 +24,13 @@ use crate::catalog::FeatureLevel;
 
 /// Size limit of a rate card's text.
 pub const MAX_CARD_BYTES: usize = 64 * 1024;
-/// Limited because every node holds all rate cards in memory.
+/// Limited because every node keeps all rate cards in memory.
 const MAX_CARDS: usize = 1000;
 
-/// The maximum number of budgets of an organisation.
 const MAX_BUDGETS: usize = 100;
-/// Maximum number of thresholds per budget.
 const MAX_THRESHOLDS: usize = 10;
 const MAX_THRESHOLD_PERCENT: u32 = 1000;
-/// Longer than any decimal number that prices are computed with.
+/// Length limit of a budget amount as text. It exceeds the length of any decimal number used in pricing.
 const MAX_AMOUNT_BYTES: usize = 40;
 
 /// Formats the number of the `count`th invoice or credit note, such as `INV-000001`.
@@ -118,7 +117,8 @@ impl Billing {
             let message = format!("the limit of {MAX_CARDS} rate cards is reached; delete an unused one");
             return if self.cards.size() < MAX_CARDS { Ok(()) } else { Err(malformed(message)) };
         };
-        // Late usage is billed on the next invoice, and an invoice has a single currency.
+        // The currency is fixed once billed, because late usage goes on the next invoice and an invoice has a single
+        // currency.
         let is_billed = !existing.sealed_through.is_empty()
             || self
                 .organisations()
@@ -148,7 +148,7 @@ impl Billing {
         self.check_terms_version(terms_version)?;
         let sealed_through = existing.map(|existing| existing.sealed_through.clone()).unwrap_or_default();
         let card = v1::RateCard { version: self.next_card_version(&card.name), changed_at_ms: at.0, ..card };
-        // If metering has not started, the card's fact is recorded when it does.
+        // If metering has not started, this queues nothing: `start_metering` records all rate cards later.
         self.record_terms_fact(Fact::RateCard(card.clone()), at);
         self.deleted_cards.remove_mut(&card.name);
         self.cards.insert_mut(card.name.clone(), CardRow { card: Arc::new(card), sealed_through });

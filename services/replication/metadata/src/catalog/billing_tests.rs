@@ -1,4 +1,5 @@
-//! Tests of billing changes: each one records a fact, numbers have no gaps, and a rejected change has no effect.
+//! Tests that each billing change queues a record for the usage stream, that record and invoice numbers have no gaps,
+//! and that a rejected change has no effect.
 
 use meridian_wire::v1::billing_fact::Fact;
 use meridian_wire::{ApiError, Reason, v1};
@@ -90,7 +91,7 @@ fn seal(catalog: &mut Catalog, invoices: &[(&str, &str)]) -> Result<bool, Catalo
     )
 }
 
-/// Returns a short description of each pending fact and marks them all as published.
+/// Returns a short description of each pending billing fact and marks them all as published.
 fn drain_facts(catalog: &mut Catalog) -> Vec<String> {
     let suffix = |deleted: bool| if deleted { " deleted" } else { "" };
     let facts = catalog.billing().pending_facts().map(|fact| match fact.fact.as_ref().unwrap() {
@@ -292,7 +293,7 @@ fn enforces_stream_and_partition_quotas() {
     apply_checked(&mut catalog, update(settings(2))).unwrap();
     assert_eq!(catalog.partition_count(TenantId::DEFAULT), 5);
 
-    // A tenant above a lowered quota can do everything except grow.
+    // A tenant that exceeds a lowered quota can still update and delete its streams.
     apply_billing(&mut catalog, quota(Some(0), Some(0))).unwrap();
     apply_checked(&mut catalog, update(StreamSettings { retention_ms: Some(9), ..settings(2) })).unwrap();
     apply_checked(&mut catalog, Change::DeleteStream(first_stream)).unwrap();

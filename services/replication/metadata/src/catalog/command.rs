@@ -58,7 +58,7 @@ pub enum Change {
     TrimStream(Cursor),
     /// Records when the newest events that a trim is about to delete were stored.
     RecordTrimTimes(TrimTimes),
-    /// Store or delete the settings of a share group.
+    /// Stores or deletes the settings of a Kafka share group.
     PutShareGroup(v1::CatalogShareGroup),
     /// Adds a node, or updates a known node's addresses and feature level.
     RegisterNode(NodeRow),
@@ -66,7 +66,8 @@ pub enum Change {
     RemoveNode(NodeId),
     /// Starts the next incarnation of a region that lost a majority of its disks.
     RestoreRegion(RestoreRegion),
-    /// Records which nodes have seen a stream deletion, and which events published after it are resolved.
+    /// Records which nodes have seen a stream's deletion, and which events published after the deletion were discarded
+    /// or republished.
     SettleDeletion(SettleDeletion),
     /// Changes tenants or access control.
     ChangeAccess(AccessChange),
@@ -78,7 +79,7 @@ pub enum Change {
     RaiseFeatureLevel(u32),
 }
 
-/// The billing messages contain no floating-point numbers.
+/// Implementing `Eq` is sound because the billing messages contain no floats.
 impl Eq for Change {}
 
 impl Change {
@@ -116,9 +117,9 @@ pub enum AccessChange {
 pub enum AuditChange {
     /// Creates the audit stream if it does not exist.
     Open,
-    /// Buffers an event that its region cannot publish now.
+    /// Stores an audit event in the catalog until its region can publish it.
     Buffer(Bytes),
-    /// Removes the pending events with these numbers, which are now in the stream.
+    /// Removes the buffered audit events with these numbers, because they are now in the audit stream.
     Published(Vec<u64>),
 }
 
@@ -131,7 +132,7 @@ pub struct Genesis {
     pub feature_level: u32,
     /// The regions, each at incarnation 1.
     pub regions: Vec<RegionRow>,
-    /// The founders, which are the first voters.
+    /// The cluster's founding nodes, which are the catalog's first Raft voters.
     pub nodes: Vec<NodeRow>,
 }
 
@@ -155,7 +156,7 @@ pub struct UpdateStream {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SettleDeletion {
     pub stream: StreamId,
-    /// Nodes that have seen the deletion and have no unresolved events.
+    /// Nodes that have seen the deletion and store no later events that still await discarding or republishing.
     pub acked_nodes: Vec<NodeId>,
     /// Events before this cursor were discarded or republished.
     pub resolved_before: Option<Cursor>,
@@ -171,9 +172,10 @@ pub struct RestoreRegion {
     pub voters: Vec<NodeId>,
     /// Nodes whose disks are lost or abandoned. Their ids and disks are rejected permanently.
     pub lost: Vec<NodeId>,
-    /// Surviving data of the ending incarnation, of earlier ones, and of other regions' past incarnations. Publishing
-    /// waits until the region has recovered this much of its own data, and nodes that hold some are put in the first
-    /// replica sets. For an unlisted incarnation of this region, the record of an earlier restore applies, if any.
+    /// How much data survives from the ending incarnation, from earlier ones, and from other regions' past
+    /// incarnations. Publishing waits until the region has recovered its own part, and nodes that store some of it join
+    /// the first replica sets. For an incarnation of this region that is not listed, the record of an earlier restore
+    /// applies, if any.
     pub past: Vec<PastIncarnation>,
 }
 

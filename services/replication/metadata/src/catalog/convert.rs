@@ -199,7 +199,7 @@ impl From<&StreamSettings> for v1::StreamSettings {
                 .collect(),
             min_regions: settings.min_regions,
             deletion_protection: settings.deletion_protection.then_some(true),
-            // The input-only fields are stored as labels.
+            // The remaining protobuf fields are only used in requests. Their values are stored as labels.
             ..Self::default()
         }
     }
@@ -429,7 +429,7 @@ pub(super) fn reply_to_wire(reply: &Reply) -> v1::CatalogReply {
     }
 }
 
-/// The outer error means that the reply is malformed. The inner error means that the command was rejected.
+/// Decodes a reply. The outer error means that the reply is malformed, the inner error that the command was rejected.
 pub(super) fn reply_from_wire(wire: v1::CatalogReply) -> Result<Reply, CatalogError> {
     let stream = |stream: Option<v1::CatalogStream>| -> Result<Arc<StreamRow>, CatalogError> {
         Ok(Arc::new(stream.ok_or_else(|| malformed("the reply contains no stream"))?.try_into()?))

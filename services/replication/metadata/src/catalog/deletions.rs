@@ -16,7 +16,7 @@ use super::rows::{Deletion, StreamRow};
 use super::state::Catalog;
 use crate::catalog::FeatureLevel;
 
-/// Starts tracking a deletion, with every node pending.
+/// Starts tracking a stream's deletion, which no node has acknowledged yet.
 pub(super) fn record_deletion(catalog: &mut Catalog, stream: &Arc<StreamRow>, at: Timestamp) {
     if !catalog.has_level(FeatureLevel::Deletions) {
         return;
@@ -27,7 +27,8 @@ pub(super) fn record_deletion(catalog: &mut Catalog, stream: &Arc<StreamRow>, at
     catalog.deletions.insert_mut(id, Arc::new(deletion));
 }
 
-/// Records progress on a deletion. Does nothing if the deletion is settled or was never tracked.
+/// Records progress on a stream's deletion. Does nothing if every node has already acknowledged it, or if it was never
+/// tracked.
 pub(super) fn settle_deletion(catalog: &mut Catalog, settle: SettleDeletion) -> Reply {
     let SettleDeletion { stream, acked_nodes, resolved_before } = settle;
     if resolved_before.as_ref().is_some_and(|resolved_before| resolved_before.stream != stream) {

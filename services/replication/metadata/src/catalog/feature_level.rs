@@ -15,7 +15,7 @@ pub enum FeatureLevel {
     Access = 4,
     /// The audit stream and the auditor role.
     Audit = 5,
-    /// Regions delete events: by retention, by a trim, and those of deleted streams.
+    /// Events can be deleted: by retention, by a trim, or with their stream.
     Retention = 6,
     /// The stream setting `min_regions`. A cluster that is bootstrapped at this level or later derives its stream IDs from its UUID.
     MinRegions = 7,
@@ -23,7 +23,7 @@ pub enum FeatureLevel {
     Groups = 8,
     /// New API keys are stored with SCRAM credentials.
     Scram = 9,
-    /// Transactional batches and their markers.
+    /// Transactional batches and their commit or abort markers.
     Transactions = 10,
     /// Events over 1 MiB. Only publishes check this level: the catalog accepted any label before, and its log must replay unchanged.
     LargeEvents = 11,

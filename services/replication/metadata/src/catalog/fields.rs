@@ -13,7 +13,7 @@ const MAX_LABELS: usize = 64;
 const MAX_LABEL_KEY_BYTES: usize = 63;
 const MAX_LABEL_VALUE_BYTES: usize = 256;
 
-/// Checks the label limits. `subject` names the owner in errors, such as "a stream".
+/// Checks the label limits. `subject` names the labelled object in errors, such as "a stream".
 pub(super) fn check_labels(subject: &str, labels: &BTreeMap<String, String>) -> Result<(), CatalogError> {
     if labels.len() > MAX_LABELS {
         return Err(malformed(format!(

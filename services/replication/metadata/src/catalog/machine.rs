@@ -39,7 +39,8 @@ fn decode(command: &[u8]) -> Result<v1::CatalogCommand, UnsupportedError> {
         change => change.is_some(),
     };
     if !is_known {
-        // A command from a newer build decodes as `None`. The feature level allowed it, so this node is too old.
+        // A command from a newer build decodes as `None`. The cluster's feature level allowed the command, so this
+        // node's build is too old.
         return Err(UnsupportedError("unknown catalog command; upgrade this node".into()));
     }
     Ok(command)

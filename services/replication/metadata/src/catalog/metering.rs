@@ -20,7 +20,8 @@ pub const HOUR_MS: u64 = 3_600_000;
 /// Size limit of a usage stream event: one billing command plus its envelope.
 const MAX_EVENT_BYTES: usize = MAX_BILLING_COMMAND_BYTES + 1024 * 1024;
 
-/// Returns false if metering had already started.
+/// Creates the usage stream and records the existing regions, tenants, streams and rate cards in it. Returns false if
+/// metering had already started.
 pub(super) fn start_metering(
     catalog: &mut Catalog,
     window_ms: u64,
@@ -33,7 +34,8 @@ pub(super) fn start_metering(
     }
     let mut settings = StreamSettings::default();
     MaxMessageBytes(MAX_EVENT_BYTES as u64).set(&mut settings.labels);
-    // Backups read the window from the stream, because GetMetering makes a node read all usage.
+    // Store the metering window as a stream label, so that backups can read it without `GetMetering`, which makes a
+    // node read all usage.
     window.set(&mut settings.labels);
     catalog.create_system_stream(USAGE_STREAM, settings, at)?;
     let metering = v1::Metering { since_ms: at.0, window_ms };
@@ -58,14 +60,14 @@ pub(super) fn start_metering(
     Ok(true)
 }
 
-/// Whether a fact reports the creation or the deletion of a tenant or stream.
+/// Whether a billing fact reports the creation or the deletion of a tenant or stream.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Lifecycle {
     Created,
     Deleted,
 }
 
-/// The system tenant is never metered, so no fact refers to it.
+/// These methods skip the system tenant, because it is never metered.
 impl Billing {
     pub(super) fn record_tenant(&mut self, tenant: &TenantRow, lifecycle: Lifecycle, at: Timestamp) {
         if tenant.id != TenantId::SYSTEM {

@@ -10,7 +10,7 @@ use super::rows::{NodeRow, RegionRow};
 use super::state::Catalog;
 use crate::catalog::FeatureLevel;
 
-/// Long enough for a scheme, a DNS name and a port.
+/// Length limit of a node address: enough for a scheme, a DNS name and a port.
 const MAX_ADDRESS_BYTES: usize = 300;
 
 impl Catalog {
@@ -96,7 +96,7 @@ impl Catalog {
         }
     }
 
-    /// Validates and returns the node that `node` replaces. Once recorded, it cannot change.
+    /// Validates and returns the id of the node that `node` replaces. Once recorded, that id cannot change.
     fn check_replaced(
         &self,
         node: &NodeRow,
@@ -137,7 +137,8 @@ impl Catalog {
     /// Rejects an address that another node uses, unless that node is being replaced. Two nodes at one address would
     /// receive each other's requests.
     fn check_addresses(&self, node: &NodeRow) -> Result<(), CatalogError> {
-        // Older builds apply commands below this level without the check, and the result must match.
+        // Skip the check below this feature level, because older builds lack it and every node must get the same
+        // result.
         if !self.has_level(FeatureLevel::NodeChanges) {
             return Ok(());
         }
@@ -189,7 +190,7 @@ impl Catalog {
         }
         self.nodes.remove_mut(&id);
         self.removed_nodes.insert_mut(id, node.disk);
-        // Past-incarnation data that only this node held is abandoned, so recovery stops waiting for it.
+        // Forget the past-incarnation data that only the removed node stored, so that recovery stops waiting for it.
         if let Some(region) = self
             .region(node.region)
             .filter(|row| row.past.iter().any(|past| past.node_seqs.contains_key(&id)))

@@ -15,7 +15,7 @@ use super::fields::{check_labels, check_name, invalid_name, parse_principal};
 use super::metering::{HOUR_MS, start_metering};
 use super::state::Catalog;
 
-/// An organisation's size is limited, because every node holds it in memory and its invoice must fit in one command.
+/// Limited because every node keeps organisations in memory, and an organisation's invoice must fit in one command.
 const MAX_TENANTS: usize = 5000;
 const MAX_OWNERS: usize = 100;
 const MAX_DISPLAY_NAME_BYTES: usize = 256;
@@ -165,7 +165,8 @@ impl Billing {
         Ok(())
     }
 
-    /// No effect once the organisation has an invoice: its billed months would be rated differently.
+    /// Sets an organisation's opening balance. Does nothing once the organisation has an invoice, because its billed
+    /// months would then be priced differently.
     pub(super) fn set_opening_balance(
         &mut self,
         name: &str,
@@ -183,7 +184,7 @@ impl Billing {
         Ok(true)
     }
 
-    /// Stores `organisation` as its next version.
+    /// Increments the organisation's version and stores it in place of `row`.
     fn update_organisation(
         &mut self,
         row: OrganisationRow,

@@ -1,4 +1,4 @@
-//! Buffers billing facts until they are durable in the usage stream.
+//! Buffers billing facts (records of billing changes) until they are durable in the usage stream.
 
 use std::sync::Arc;
 
@@ -10,13 +10,13 @@ use rpds::RedBlackTreeMapSync;
 
 use super::error::{CatalogError, CatalogErrorCode as Code, reject};
 
-/// Creations that would add facts are rejected once this many bytes are pending, because every node holds them in
-/// memory.
+/// Once this many bytes of billing facts are pending, creating objects is rejected, because every node keeps the facts
+/// in memory.
 const MAX_PENDING_BYTES: usize = 64 * 1024 * 1024;
-/// Estimated memory overhead of a fact, on top of its encoded size.
+/// Estimated memory overhead of a pending billing fact, on top of its encoded size.
 const FACT_OVERHEAD_BYTES: usize = 256;
 
-/// Pending billing facts, numbered from 1 without gaps.
+/// Billing facts that are not yet durable in the usage stream, numbered from 1 without gaps.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Outbox {
     pending: RedBlackTreeMapSync<u64, Arc<v1::BillingFact>>,
@@ -39,12 +39,12 @@ impl Outbox {
         }
     }
 
-    /// The last number assigned to a fact.
+    /// The number of the newest billing fact, or 0 if there is none.
     pub fn last_number(&self) -> u64 {
         self.last_number
     }
 
-    /// Iterates over the pending facts, oldest first.
+    /// Iterates over the unpublished billing facts, oldest first.
     pub fn pending(&self) -> impl Iterator<Item = &Arc<v1::BillingFact>> {
         self.pending.values()
     }
@@ -63,7 +63,7 @@ impl Outbox {
         Err(reject(Code::FactsFull, message))
     }
 
-    /// Appends a fact with the next number.
+    /// Appends a billing fact and gives it the next sequence number.
     pub fn push(&mut self, fact: Fact, at: Timestamp) {
         self.last_number += 1;
         let fact = v1::BillingFact { number: self.last_number, at_ms: at.0, fact: Some(fact) };
@@ -71,7 +71,7 @@ impl Outbox {
         self.pending.insert_mut(self.last_number, Arc::new(fact));
     }
 
-    /// Removes the facts numbered up to and including `through`. Returns false if there were none.
+    /// Removes the billing facts numbered up to and including `last_published`. Returns false if there were none.
     pub fn remove_through(&mut self, through: u64) -> bool {
         let before = self.pending.clone();
         for (number, fact) in before.range(..=through) {

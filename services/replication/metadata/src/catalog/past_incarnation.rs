@@ -15,15 +15,16 @@ pub type ShardPositions = BTreeMap<(Origin, u32), Seq>;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PastIncarnation {
     pub origin: Origin,
-    /// Highest seq held in another region, indexed by shard number.
+    /// Highest seq that any other region stores, indexed by shard number.
     pub remote_seqs: Vec<Seq>,
-    /// Seqs held by each node of the restored region, indexed by shard number. Nodes removed since then are left out.
+    /// Highest seq stored by each node of the restored region, indexed by shard number. Nodes removed since the restore
+    /// are left out.
     pub node_seqs: BTreeMap<NodeId, Vec<Seq>>,
 }
 
 impl PastIncarnation {
-    /// Builds the record from the nodes' applied seqs; an applied entry is always committed. Each report gives the
-    /// node, whether it stays in the restored region, and its shard positions.
+    /// Combines the nodes' applied seqs, which are safe to use because applied frames are always committed. Each report
+    /// has the node, whether it remains in the restored region, and its shard positions.
     pub fn from_reports(origin: Origin, shards: u16, reports: &[(NodeId, bool, ShardPositions)]) -> Self {
         let mut past =
             Self { origin, remote_seqs: vec![Seq::ZERO; usize::from(shards)], node_seqs: BTreeMap::new() };
@@ -41,7 +42,7 @@ impl PastIncarnation {
         past
     }
 
-    /// Merges in earlier records of the nodes. A node that did not report this time still holds its data.
+    /// Merges in the per-node seqs from `previous`, because a node that did not report this time still has its data.
     pub(super) fn merge_node_seqs(&mut self, previous: &Self) {
         for (node, seqs) in &previous.node_seqs {
             let current = self.node_seqs.entry(*node).or_insert_with(|| seqs.clone());
@@ -68,7 +69,8 @@ impl PastIncarnation {
     }
 }
 
-/// Encodes each seq as its distance from the highest, which is small, because a log entry holds only about 48 KiB.
+/// Encodes each seq as its distance from the shard's highest seq. This keeps the message small, because a Raft log
+/// entry is limited to about 48 KiB.
 impl From<&PastIncarnation> for v1::PastShards {
     fn from(past: &PastIncarnation) -> Self {
         let through: Vec<u64> =

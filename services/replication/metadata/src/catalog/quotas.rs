@@ -34,7 +34,7 @@ impl QuotaHolder {
     }
 }
 
-/// Updates a tenant's total when one of its streams goes from `before` to `after` partitions.
+/// Updates a tenant's partition total when one of its streams goes from `old_partitions` to `new_partitions`.
 pub(super) fn update_partition_count(catalog: &mut Catalog, tenant: TenantId, before: u32, after: u32) {
     match (catalog.partition_count(tenant) + u64::from(after)).saturating_sub(before.into()) {
         0 => drop(catalog.partition_counts.remove_mut(&tenant)),
@@ -83,7 +83,7 @@ pub(super) fn put_quota(
             if catalog.billing.tenant_quota(tenant) == Some(&quota) {
                 return Ok(false);
             }
-            // Stored and mirrored bytes are known only from the usage stream.
+            // These limits need metering, because stored and mirrored bytes are known only from the usage stream.
             if quota.stored_bytes.or(quota.mirrored_bytes).is_some() {
                 start_metering(catalog, HOUR_MS, at)?;
             }

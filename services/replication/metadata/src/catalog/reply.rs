@@ -19,19 +19,18 @@ pub enum Outcome {
         /// False if the stream already existed with the same settings.
         created: bool,
     },
-    /// Holds the stream after the update.
+    /// Contains the stream after the update.
     StreamUpdated(Arc<StreamRow>),
-    /// Holds the stream as it was before deletion.
+    /// Contains the stream as it was before deletion.
     StreamDeleted(Arc<StreamRow>),
     StreamTrimmed(StreamId),
-    /// Holds the node's current row.
     NodeRegistered(Arc<NodeRow>),
     NodeRemoved(NodeId),
-    /// Holds the region in its new incarnation.
+    /// Contains the region in its new incarnation.
     RegionRestored(Arc<RegionRow>),
     /// Progress on the stream's deletion was recorded.
     DeletionSettled(StreamId),
-    /// Holds false if the access change was a no-op.
+    /// Contains false if the access change was a no-op.
     AccessChanged(bool),
     /// Pending audit events were added or removed.
     AuditUpdated,
@@ -45,6 +44,6 @@ pub enum Outcome {
         /// Sequence number of the first invoice or credit note issued. Any others follow consecutively.
         first_number: u64,
     },
-    /// Holds the current feature level.
+    /// Contains the cluster's feature level after the command.
     FeatureLevelRaised(u32),
 }

@@ -12,17 +12,18 @@ use super::reply::{Outcome, Reply};
 use super::rows::{NodeRow, RegionRow};
 use super::state::Catalog;
 
-/// Whether a shard may accept publishes, because this node has applied the `required` seqs of its past incarnations.
-/// Until then, a retry of an acknowledged event would be stored twice. The data must be on the node that accepts the
-/// publishes, since producers are looked up only there. The placement driver keeps replicas of a past shard wherever
-/// the current shard has them.
+/// Whether this node has applied the `required` seqs of a shard's past incarnations, so that the shard may accept
+/// publishes. Before that, a retry of an acknowledged event would be stored twice.
+///
+/// The data must be on this node, because deduplication looks up producers only locally. So the placement driver puts a
+/// past shard's replicas on the same nodes as the current shard's.
 pub fn has_recovered(required: &[(ShardId, Seq)], applied: impl Fn(ShardId) -> Option<Seq>) -> bool {
     required.iter().all(|(required, through)| applied(*required).is_some_and(|applied| applied >= *through))
 }
 
 impl Catalog {
-    /// Returns the shards stored by a node whose origin is `home`: those of all incarnations of all regions. Later
-    /// incarnations of its own region are left to the process that serves them.
+    /// Returns the shards that a node of `home_origin` stores: those of all incarnations of all regions, except later
+    /// incarnations of its own region, which a later process serves.
     pub fn shards_for(&self, home: Origin) -> Vec<ShardId> {
         let origins = self.regions().flat_map(|region| region.origins().map(move |origin| (region, origin)));
         origins
@@ -133,7 +134,7 @@ impl Catalog {
         rows().map(|row| row.id).filter(|id| replaced.contains(id)).collect()
     }
 
-    /// The nodes of a region that are not lost.
+    /// Returns the region's nodes that have not been replaced.
     pub fn remaining_nodes(&self, region: &RegionName) -> BTreeSet<NodeId> {
         let lost = self.replaced_nodes(region);
         let region_id = self.region_by_name(region).map(|row| row.id);

@@ -1,6 +1,6 @@
 //! Computes which events of a stream a region retains, from the stream's settings, trims and deletion.
 //!
-//! Stray events that still await an operator's decision are never deleted.
+//! Events published after a stream's deletion are kept until an operator discards or republishes them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,14 +21,14 @@ pub struct RetentionPolicy {
     pub max_age: Option<Duration>,
     /// Payload bytes retained per lane. `None` if unlimited.
     pub max_bytes: Option<u64>,
-    /// Events before this cursor are deleted. It may point past the end of a lane.
+    /// Events before this cursor are deleted. The cursor may point past the end of a lane.
     pub trimmed: Option<Cursor>,
     /// Whether the stream is permanently deleted, so that nothing is retained.
     pub deleted: bool,
 }
 
 impl Catalog {
-    /// Whether no stream was trimmed since `previous`.
+    /// Whether no stream was trimmed between the `previous` catalog version and this version.
     pub fn has_same_trims(&self, previous: &Self) -> bool {
         self.trimmed.ptr_eq(&previous.trimmed)
     }
@@ -64,7 +64,8 @@ impl Catalog {
         }
     }
 
-    /// Returns the cursor before which a deleted stream has no unresolved stray events.
+    /// Returns the cursor before which a deleted stream's events can be dropped. Events published after the deletion
+    /// are excluded until an operator discards or republishes them.
     fn deletable_before(&self, deletion: &Deletion) -> Cursor {
         let stream = deletion.stream.id;
         let origins = self.regions().flat_map(|region| region.origins());

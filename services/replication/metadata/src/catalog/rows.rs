@@ -48,7 +48,8 @@ impl RegionRow {
     /// Returns the same shard of each earlier incarnation, with the seq that this region must recover before it accepts
     /// publishes. Empty if there is nothing to wait for.
     pub fn recovery_targets(&self, shard: ShardId) -> Vec<(ShardId, Seq)> {
-        // This also holds if the region was restored again and the caller does not know yet.
+        // Filtering by the shard's origin stays correct if the region was restored again and the caller does not know
+        // yet.
         let earlier = self.past.iter().filter(|past| past.origin.is_past(shard.origin));
         let target = |past: &PastIncarnation| {
             Some((ShardId { origin: past.origin, ..shard }, past.highest_seq(shard.no.0)?))
@@ -56,7 +57,8 @@ impl RegionRow {
         earlier.filter_map(target).collect()
     }
 
-    /// Returns, for each past shard, the nodes of this region that held some of it at the restore, and their seqs.
+    /// Returns, for each shard of a past incarnation, the nodes of this region that stored some of it at the restore,
+    /// with their highest seqs.
     pub fn holders(&self) -> BTreeMap<ShardId, BTreeMap<NodeId, Seq>> {
         let mut holders: BTreeMap<ShardId, BTreeMap<NodeId, Seq>> = BTreeMap::new();
         for past in &self.past {
@@ -89,9 +91,10 @@ pub struct NodeRow {
     pub client_address: String,
     /// The highest feature level that the node's build supports.
     pub max_feature_level: u32,
-    /// Set by the state machine. The value in a command is ignored.
+    /// Whether the node joined after the cluster was bootstrapped. The catalog sets this field and ignores the value in
+    /// a command.
     pub added_after_genesis: bool,
-    /// The node that this one replaces, whose disk is lost or abandoned.
+    /// The id of a node with a lost or abandoned disk that this node replaces.
     pub replaces: Option<NodeId>,
 }
 
@@ -220,7 +223,8 @@ pub struct StreamRow {
     pub created_at: Timestamp,
     /// Starts at 1 and increases with each update.
     pub version: u64,
-    /// The most recent earlier partition counts, in ascending order. Used to find the partition of a retry's original.
+    /// The stream's most recent earlier partition counts, ascending. Used to find the partition that a retried event
+    /// was first published to.
     pub past_partition_counts: Vec<u32>,
 }
 
@@ -233,7 +237,7 @@ pub struct Deletion {
     pub at: Timestamp,
     /// Nodes that may have accepted events for the stream since its deletion, with their regions.
     pub pending_nodes: BTreeMap<NodeId, RegionId>,
-    /// Start of the unresolved events in the lanes of the pending nodes' regions.
+    /// Events before this cursor were discarded or republished. Covers only the lanes of regions in `pending_nodes`.
     pub resolved_before: Cursor,
 }
 

@@ -8,7 +8,7 @@ use rpds::RedBlackTreeMapSync;
 
 use super::error::{CatalogError, malformed};
 
-/// The most share groups with settings in one tenant. All of them fit in one response.
+/// Maximum number of share groups with settings in one tenant, so that all of them fit in one response.
 const MAX_GROUPS: usize = 10_000;
 
 /// The settings of share groups, by tenant and group name. A tenant without settings has no entry.

@@ -33,7 +33,8 @@ pub struct Catalog {
     pub(crate) revision: u64,
     pub(crate) regions: RedBlackTreeMapSync<RegionId, Arc<RegionRow>>,
     pub(crate) nodes: RedBlackTreeMapSync<NodeId, Arc<NodeRow>>,
-    /// These ids and disks are never accepted again, because a returning node may hold data that its region abandoned.
+    /// The ids and disks of removed nodes. They are never accepted again, because a returning node may store data that
+    /// its region abandoned.
     pub(crate) removed_nodes: RedBlackTreeMapSync<NodeId, DiskUuid>,
     pub(crate) tenants: RedBlackTreeMapSync<TenantId, Arc<TenantRow>>,
     pub(crate) tenant_names: RedBlackTreeMapSync<TenantName, TenantId>,
@@ -205,8 +206,8 @@ impl Catalog {
         self.is_assigned(id) && !self.streams.contains_key(&id)
     }
 
-    /// Iterates over the deleted streams that had this stream's name, newest first. Finds only deletions among the
-    /// recent replies.
+    /// Iterates over the deleted streams that had the same name as `stream`, newest first. Only deletions that are
+    /// still in `recent_replies` are found.
     pub fn deleted_predecessors(&self, stream: &StreamRow) -> impl Iterator<Item = StreamId> {
         let deleted = self.recent_replies.iter().rev().filter_map(|recorded| match &recorded.outcome {
             Outcome::StreamDeleted(deleted) => Some(deleted),
@@ -248,12 +249,12 @@ impl Catalog {
         self.pending_audit_events.iter().map(|(number, event)| (*number, event))
     }
 
-    /// Iterates over the unsettled deletions in stream id order.
+    /// Iterates, in stream id order, over the stream deletions that some node has not acknowledged yet.
     pub fn deletions(&self) -> impl Iterator<Item = &Arc<Deletion>> {
         self.deletions.values()
     }
 
-    /// Returns the stream's deletion, if it is not settled yet.
+    /// Returns the stream's deletion, if some node has not acknowledged it yet.
     pub fn deletion(&self, stream: StreamId) -> Option<&Arc<Deletion>> {
         self.deletions.get(&stream)
     }

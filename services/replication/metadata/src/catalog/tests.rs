@@ -240,7 +240,8 @@ fn rejects_invalid_streams() {
     assert_eq!(catalog, bootstrapped_with_replies_of(&catalog));
 }
 
-/// Returns a freshly bootstrapped catalog with the recorded replies of `catalog`, so that the rest can be compared.
+/// Returns a freshly bootstrapped catalog with the recorded replies of `catalog`, so that the other fields can be
+/// compared.
 fn bootstrapped_with_replies_of(catalog: &Catalog) -> Catalog {
     Catalog { recent_replies: catalog.recent_replies.clone(), ..bootstrapped_catalog() }
 }
@@ -258,7 +259,8 @@ fn rejects_deleting_protected_stream() {
         command_at(2, Change::UpdateStream(UpdateStream { id: stream.id, settings, expected_version: None }))
     };
     catalog.apply(protect(true)).unwrap();
-    // Applications create their streams at every start, and do not know who has protected them since.
+    // Creating the stream again must still succeed, because applications do so at every start, unaware of the
+    // protection.
     let repeated = catalog.apply(command_at(3, create_stream_change("orders", 1)));
     assert!(matches!(repeated, Ok(Outcome::StreamCreated { created: false, .. })), "{repeated:?}");
     let mut catalog = Catalog::from_bytes(&catalog.to_bytes()).unwrap();
@@ -335,7 +337,7 @@ fn feature_level_gates_commands_and_needs_upgraded_nodes() {
         CatalogErrorCode::FeatureLevel
     );
 
-    // This build does not support that level, so its state machine must stop.
+    // This build does not support `NEXT_FEATURE_LEVEL`, so applying the raise must fail.
     let mut old = before;
     let raise = command_at(1, Change::RaiseFeatureLevel(NEXT)).to_bytes();
     assert!(StateMachine::apply(&mut old, &raise).is_err());

@@ -20,11 +20,11 @@ pub struct Config {
     pub max_fence_retry_interval: Duration,
     /// Once a candidate is electable, how long to wait for the other live replicas, so that the preferred one can win.
     pub preferred_leader_wait: Duration,
-    /// How long to wait for missing responses when an ineligible replica has a longer log than the candidate. Its extra
-    /// frames are uncommitted, but another response may save them.
+    /// How long an election waits for missing responses when an ineligible replica has a longer log than the candidate.
+    /// The extra frames are uncommitted, but one more response may allow a leader that keeps them.
     pub longer_log_wait: Duration,
-    /// How long the first election of a mirrored shard waits for all live replicas. In a new replica set the majority
-    /// may be empty while one replica has the only copy.
+    /// How long the first election of a mirrored shard waits for all live replicas, because in a new replica set a
+    /// majority may be empty while one replica has the only copy.
     pub first_leader_wait: Duration,
     /// A proposal with no outcome is retried after this long.
     pub propose_timeout: Duration,
@@ -39,7 +39,7 @@ pub struct Config {
     pub max_takeover_timeout: Duration,
     /// Delay before retrying a leadership transfer that re-elected the draining leader.
     pub transfer_retry_interval: Duration,
-    /// A member that has been dead for this long is replaced.
+    /// A shard's replica is replaced once its node has been dead for this long.
     pub grace: Duration,
     /// A learner that has been dead for this long is removed.
     pub learner_grace: Duration,
@@ -49,10 +49,11 @@ pub struct Config {
     pub local_node: Option<NodeId>,
     /// The region's current origin. Shards of any other origin are mirrors. If `None`, no shard is treated as a mirror.
     pub home: Option<Origin>,
-    /// For each past shard, the nodes that held some of it at the restore, and their seqs. They may have the only copy.
+    /// For each shard of a past incarnation, the nodes that stored some of it at the restore, with their highest seqs.
+    /// These nodes may have the only copy.
     pub holders: BTreeMap<ShardId, BTreeMap<NodeId, Seq>>,
-    /// How long a new driver waits for all holders of a past shard. A holder with more data than every live one is
-    /// awaited until it returns or is removed.
+    /// How long a new driver waits for all nodes that store part of a past incarnation's shard. A node with more data
+    /// than any live node is awaited until it returns or is removed.
     pub holders_wait: Duration,
 }
 

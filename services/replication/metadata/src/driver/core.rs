@@ -24,7 +24,7 @@ pub struct Driver {
     pub(super) liveness: Liveness,
     trackers: BTreeMap<ShardId, ShardTracker>,
     desired_shards: BTreeSet<ShardId>,
-    /// Nodes that came back from being dead, or restarted, in this step.
+    /// Nodes that restarted, or resumed sending heartbeats after being considered dead, during the current step.
     pub(super) returned_nodes: BTreeSet<NodeId>,
     proposal_failed_at: Option<Timestamp>,
 }
@@ -43,8 +43,8 @@ impl Driver {
         }
     }
 
-    /// Records a heartbeat received before the driver was created, so that a node that died earlier does not get a
-    /// second timeout.
+    /// Records a heartbeat received before the driver was created, so that the timeout of a node that died earlier does
+    /// not start over.
     pub fn seed_heartbeat(&mut self, heartbeat: Heartbeat, at: Timestamp) {
         self.liveness.record_heartbeat(heartbeat, at);
     }
@@ -54,8 +54,8 @@ impl Driver {
         &self.liveness
     }
 
-    /// Handles an input and appends the resulting effects to `out`. `state` is the latest state that this node has
-    /// applied, and `now` is in milliseconds on a monotonic clock.
+    /// Handles an input and appends the resulting effects to `effects`. `state` is the latest placement that this node
+    /// has applied, and `now` is in milliseconds on a monotonic clock.
     pub fn step(&mut self, state: &Placement, input: Input, now: Timestamp, out: &mut Vec<Effect>) {
         self.handle_input(state, input, now);
         let mut plan = self.new_plan(now);
@@ -206,7 +206,7 @@ impl Driver {
         tracker.round = Some(round);
     }
 
-    /// Proposes an epoch above both `after` and the shard's latest epoch.
+    /// Proposes a leader epoch above both `min_epoch_exclusive` and the shard's latest epoch.
     pub(super) fn begin_epoch(
         &self,
         ctx: ShardContext<'_>,
@@ -238,7 +238,7 @@ impl Driver {
         self.liveness.has_reported(node) && self.liveness.is_live(node, now) && !self.liveness.is_full(node)
     }
 
-    /// Creates the desired shards that have no row, once it is known which nodes are live.
+    /// Proposes the desired shards that the placement lacks, once it is known which nodes are live.
     fn create_missing_shards(
         &self,
         state: &Placement,
@@ -266,9 +266,9 @@ impl Driver {
         }
     }
 
-    /// Chooses a shard's first replica set. A past shard prefers the nodes that hold the most of it, since they may
-    /// have the only copy. A current shard is placed with the same shard of the previous incarnation, where its leader
-    /// looks up earlier producers. `None` if a holder is still awaited or no node can take the shard.
+    /// Chooses a shard's first replica set. A past incarnation's shard prefers the nodes that store the most of it,
+    /// since they may have the only copy. A current shard goes on the same nodes as its predecessor, because its leader
+    /// looks up earlier producers there. `None` if a node with data is still awaited, or no node can take the shard.
     fn initial_replica_set(
         &self,
         state: &Placement,
@@ -306,8 +306,8 @@ impl Driver {
         Some(ShardId { origin: Origin { incarnation, ..home }, ..shard })
     }
 
-    /// Returns the live holders of a past shard, or `None` while another holder is awaited. Removed nodes are not
-    /// awaited.
+    /// Returns the live nodes that store part of a past incarnation's shard, or `None` while another such node is
+    /// awaited. Removed nodes are not awaited.
     fn live_holders(
         &self,
         state: &Placement,

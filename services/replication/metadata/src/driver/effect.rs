@@ -10,7 +10,8 @@ pub enum Effect {
     /// Propose these changes as one command, and report the outcome as [`super::Input::StateChanged`] or
     /// [`super::Input::ProposalFailed`].
     Propose(Vec<ChangeMembers>),
-    /// Ask a node to promise these epochs. Pass its response back as [`super::Input::Fenced`].
+    /// Ask a node to promise these epochs, so that it rejects leaders of lower ones. Pass its response back as
+    /// [`super::Input::Fenced`].
     Fence { node: NodeId, epochs: Vec<(ShardId, LeaderEpoch)> },
     /// Send election results to a node. No response is expected, because heartbeats show whether the elected node
     /// leads.

@@ -31,11 +31,12 @@ pub(super) struct ElectionRound {
     attempts: BTreeMap<NodeId, FenceAttempts>,
     /// When a candidate first became electable.
     electable_since: Option<Timestamp>,
-    /// An epoch that a replica promised to another election. If set, this round cannot be won.
+    /// An epoch that a replica promised to another election. If set, this election cannot be won.
     pub higher_promise: Option<LeaderEpoch>,
 }
 
-/// A replica's promise and log end. Valid only for the boot that sent it.
+/// A replica's promise to reject leaders of lower epochs, with its log end. Valid only until the replica's node
+/// restarts.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Promise {
     pub boot: Boot,
@@ -83,7 +84,7 @@ impl ElectionRound {
         }
     }
 
-    /// Makes the next fence request to a returned node due immediately.
+    /// Makes the next fence request to `node` due immediately, for when the node is reachable again.
     pub fn reset_backoff(&mut self, node: NodeId) {
         self.attempts.remove(&node);
     }
@@ -92,7 +93,7 @@ impl ElectionRound {
     pub fn poll_fence(&mut self, node: NodeId, config: &Config, now: Timestamp) -> bool {
         let wait = match self.promises.get(&node) {
             Some(promise) if promise.unsure_from.is_none() => return false,
-            // Keep asking, because the damage may be repaired in the meantime.
+            // Keep querying a replica with a damaged log, because the damage may be repaired in the meantime.
             Some(_) => config.max_fence_retry_interval,
             None => self.attempts.get(&node).map_or(Duration::ZERO, |attempts| {
                 let exponent = attempts.count.saturating_sub(ATTEMPTS_BEFORE_BACKOFF).min(16);
@@ -153,7 +154,8 @@ impl ElectionRound {
         {
             config.longer_log_wait
         } else if awaits_live_voter && is_mirror {
-            // Only mirroring waits for this leader, and the longest log may be the only usable one.
+            // Wait longer for a mirror, because that delays only mirroring, and the longest log may be the only usable
+            // one.
             config.longer_log_wait
         } else if awaits_live_voter {
             config.preferred_leader_wait
@@ -163,8 +165,8 @@ impl ElectionRound {
         has_elapsed(since, now, wait).then_some((node, promise.boot))
     }
 
-    /// Whether all live voters have responded and no member can win, but a member of the previous set could if the
-    /// change were reverted.
+    /// Whether the replica set change must be reverted: all live voters have responded and no current member can win,
+    /// but a previous member could.
     pub fn needs_revert(&self, row: &ShardRow, is_live: impl Fn(NodeId) -> bool) -> bool {
         let can_win = |row: &ShardRow| {
             let promises = row.members.iter().filter_map(|node| Some((*node, self.promises.get(node)?)));

@@ -15,7 +15,7 @@ pub enum Input {
     /// A node's response to a fence request.
     Fenced {
         node: NodeId,
-        /// The boot of the responding process.
+        /// The boot number of the responding node, which increases with each restart.
         boot: Boot,
         /// One response per shard.
         responses: Vec<FenceResponse>,
@@ -33,7 +33,7 @@ pub enum Input {
 pub struct Heartbeat {
     pub node: NodeId,
     pub boot: Boot,
-    /// Whether the disk has reached its reserve, so that the node takes no new replicas.
+    /// Whether free disk space is down to the reserve, so that the node takes no new replicas.
     pub disk_full: bool,
     pub led_shards: Vec<LeaderReport>,
 }
@@ -63,9 +63,9 @@ pub struct FenceResponse {
 /// Whether a replica promised the requested epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FenceOutcome {
-    /// The promise is durable, from this request or an earlier one.
+    /// The replica has durably promised to reject lower epochs, for this request or an earlier one.
     Promised {
-        /// The synced end of the replica's log. It has at least this much.
+        /// The end of the replica's log as of its last fsync. The log may be longer.
         end: LogEnd,
         /// Damage may hide frames from this seq on. The replica then cannot be elected, and does not count as lacking
         /// those frames.

@@ -72,7 +72,7 @@ impl Driver {
         self.repair(ctx, report, tracker, plan);
     }
 
-    /// Why the driver would replace this leader now, for the log.
+    /// Returns the reason for replacing this leader now, for a log message.
     pub fn election_reason(&self, state: &Placement, leader: ElectedLeader, now: Timestamp) -> &'static str {
         if !self.is_live(state, leader.node, now) {
             "the leader is unreachable"
@@ -87,8 +87,8 @@ impl Driver {
         }
     }
 
-    /// Announces an election: to all replicas when it is new, to a node that has returned, and repeatedly to the
-    /// elected node until it leads.
+    /// Announces an election result: to all replicas when it is new, to any node that is reachable again, and
+    /// repeatedly to the elected node until it leads.
     fn announce(
         &self,
         ctx: ShardContext<'_>,
@@ -122,8 +122,8 @@ impl Driver {
         }
     }
 
-    /// A draining leader steps down if another member can lead. A leader with a full disk steps down only if a majority
-    /// has space, because a completely full disk cannot even record a promise.
+    /// Whether the leader should step down. A draining leader does if another member can lead. A leader with a full
+    /// disk does only if a majority has space, because a completely full disk cannot record an election promise.
     fn must_transfer_leadership(
         &self,
         ctx: ShardContext<'_>,
@@ -141,7 +141,8 @@ impl Driver {
                 .is_none_or(|ctx| has_elapsed(ctx, now, self.config.transfer_retry_interval))
     }
 
-    /// Doubles with each consecutive failure. Otherwise a shard that no node can lead would use up an epoch per second.
+    /// Returns how long an elected node has to start leading. The time doubles with each consecutive failure, so that a
+    /// shard that no node can lead does not use up an epoch per second.
     fn takeover_timeout(&self, failures: u32) -> Duration {
         self.config
             .takeover_timeout

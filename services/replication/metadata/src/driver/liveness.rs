@@ -41,8 +41,8 @@ impl Liveness {
         }
     }
 
-    /// Records a heartbeat, ignoring those of an older boot. Returns whether the node was considered dead or has
-    /// restarted.
+    /// Records a heartbeat, unless it predates the node's last restart. Returns whether the node was considered dead or
+    /// has restarted.
     pub(super) fn record_heartbeat(&mut self, heartbeat: Heartbeat, now: Timestamp) -> bool {
         let was_live = self.is_live(heartbeat.node, now);
         let status = self.nodes.entry(heartbeat.node).or_default();
@@ -61,7 +61,8 @@ impl Liveness {
         has_returned
     }
 
-    /// Records a boot seen in a message other than a heartbeat. Returns false if the message is from an older boot.
+    /// Records a node's boot number from a message other than a heartbeat. Returns false if the message predates the
+    /// node's last restart.
     pub(super) fn record_boot(&mut self, node: NodeId, boot: Boot) -> bool {
         let status = self.nodes.entry(node).or_default();
         if boot > status.boot {
@@ -97,8 +98,8 @@ impl Liveness {
         self.nodes.get(&node).is_some_and(|status| status.last_heartbeat_at.is_some())
     }
 
-    /// Whether the node is dead and has sent no heartbeat for `wait`, counting from the driver's start if it never sent
-    /// one.
+    /// Whether the node is dead and has sent no heartbeat for `duration`, counting from the driver's start if it never
+    /// sent one.
     pub fn is_dead_for(&self, node: NodeId, wait: Duration, now: Timestamp) -> bool {
         !self.is_live(node, now) && has_elapsed(self.last_heartbeat(node), now, wait)
     }
@@ -108,12 +109,12 @@ impl Liveness {
         self.nodes.get(&node).and_then(|status| status.last_heartbeat_at).unwrap_or(self.started_at)
     }
 
-    /// Whether the node's disk has reached its reserve.
+    /// Whether the node's free disk space is down to the reserve.
     pub fn is_full(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(|status| status.disk_full)
     }
 
-    /// The node's latest boot, or 0 if unknown.
+    /// The node's latest boot number, which increases with each restart. 0 if unknown.
     pub fn boot(&self, node: NodeId) -> Boot {
         self.nodes.get(&node).map_or(Boot(0), |status| status.boot)
     }

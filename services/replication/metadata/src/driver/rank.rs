@@ -3,8 +3,8 @@
 
 use meridian_types::{NodeId, ShardId};
 
-/// The purpose of a ranking. The two are independent, so a shard's first-choice replica is not always its first-choice
-/// leader.
+/// Whether nodes are ranked as replicas or as leaders. The rankings are independent, so a shard's first-choice replica
+/// is not always its first-choice leader.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Ranking {
     Replica = 1,

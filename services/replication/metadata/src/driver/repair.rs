@@ -19,12 +19,13 @@ enum RepairAction {
     Add(Option<NodeId>),
     /// Remove this surplus replica.
     Remove(NodeId),
-    /// The operator's move is finished or impossible.
+    /// Cancel the replica move that an operator requested, because it is finished or impossible.
     CancelMove,
 }
 
 impl Driver {
-    /// Takes the next repair step. The shard's leader must be leading and its last change must have settled.
+    /// Takes the next step in repairing a shard's replica set. The shard must have an acting leader, and its last set
+    /// change must be complete.
     pub(super) fn repair(
         &self,
         ctx: ShardContext<'_>,
@@ -34,7 +35,7 @@ impl Driver {
     ) {
         let ShardContext { state, shard, row, now } = ctx;
         let action = match row.pending_move {
-            // A past shard cannot be moved by hand, because it follows the current shard's replica set.
+            // An operator cannot move a past incarnation's shard, because it follows the current shard's replica set.
             Some(_) if self.current_shard(shard).is_some() => RepairAction::CancelMove,
             Some(moving) => self.action_for_move(ctx, moving, report, plan),
             None => self.next_action(ctx, report, plan),
@@ -43,7 +44,7 @@ impl Driver {
             let allows_learner = |to: Option<NodeId>| to.is_none_or(|to| to == learner);
             let is_needed = match action {
                 RepairAction::Add(to) if allows_learner(to) => true,
-                // A repair in progress continues while an operator's move waits for it.
+                // Keep the learner if an automatic repair needs it. The operator's move waits for that repair.
                 RepairAction::Add(_) => self.next_action(ctx, report, plan) == RepairAction::Add(None),
                 _ => false,
             };
@@ -96,8 +97,8 @@ impl Driver {
         }
     }
 
-    /// Proposes a new replica set, unless it or the current set lacks a live majority. The election that follows could
-    /// then never finish.
+    /// Proposes a new replica set, unless the new or the current set lacks a live majority, because the election that
+    /// follows could then never finish.
     fn propose_members(
         &self,
         ctx: ShardContext<'_>,
@@ -171,8 +172,8 @@ impl Driver {
         Some(ShardId { origin, ..shard })
     }
 
-    /// A past shard's replica set follows that of the current shard, so a leaving node is replaced in the current shard
-    /// first.
+    /// Returns the repair for a past incarnation's shard. Its replica set follows that of the current shard, so a
+    /// leaving node is replaced in the current shard first.
     fn action_for_past_shard(
         &self,
         ctx: ShardContext<'_>,
@@ -201,8 +202,8 @@ impl Driver {
         if is_blocked && healthy < target { RepairAction::Add(None) } else { RepairAction::Nothing }
     }
 
-    /// Returns a member of the current shard that lacks the past shard, preferring its leader. The leader looks up
-    /// producers in the past shard and accepts no publishes until it can.
+    /// Returns a member of the current shard that lacks a replica of the past incarnation's shard. The leader is
+    /// preferred, because it accepts no publishes until it can look up producers there.
     fn missing_colocated_replica(&self, ctx: ShardContext<'_>, current: &ShardRow) -> Option<NodeId> {
         let ShardContext { state, row, now, .. } = ctx;
         let lacks_replica = |node: &NodeId| {
@@ -216,9 +217,9 @@ impl Driver {
         candidates.find(lacks_replica)
     }
 
-    /// Returns the members that may be removed from an oversized past shard, best choice first. Excludes members of the
-    /// current shard. Also excludes nodes known to hold more than a majority has now, unless they are draining and long
-    /// dead: data committed by the ended incarnation may be on a single node.
+    /// Returns the members that may be removed from an oversized past-incarnation shard, best choice first. Members of
+    /// the current shard are excluded. So are nodes that store more than a majority does, unless they are draining and
+    /// long dead, because they may have the only copy of committed data.
     fn removable_past_members(
         &self,
         ctx: ShardContext<'_>,

@@ -6,8 +6,8 @@ use meridian_types::mutant::{self, Mutant};
 
 use crate::placement::ShardRow;
 
-/// Returns the sets that an election needs a majority of: the current set and, until a change has settled, the previous
-/// one.
+/// Returns the replica sets in which an election needs a majority: the current set and, during a set change, the
+/// previous set.
 pub(super) fn electing_sets(row: &ShardRow) -> impl Iterator<Item = &[NodeId]> {
     let previous = row.previous_members.as_deref().filter(|_| !mutant::is(Mutant::OneMajority));
     std::iter::once(&row.members[..]).chain(previous)

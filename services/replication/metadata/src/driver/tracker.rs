@@ -11,7 +11,7 @@ use crate::placement::{ChangeMembers, Placement, ShardRow};
 /// Limited so that a command fits in one Raft message.
 const MAX_BATCH_CHANGES: usize = 500;
 
-/// The driver's state for one shard. Losing it costs time but never safety.
+/// The driver's in-memory state for one shard. Losing this state only delays elections, and never makes them unsafe.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ShardTracker {
     pub proposal: Option<PendingProposal>,
@@ -21,7 +21,7 @@ pub(super) struct ShardTracker {
     pub not_leading_since: Option<Timestamp>,
     /// Number of consecutive elected nodes that failed to lead.
     pub takeover_failures: u32,
-    /// The node that was elected in this epoch but failed to lead.
+    /// The last elected node that failed to lead, with the epoch in which it was elected.
     pub failed_leader: Option<(LeaderEpoch, NodeId)>,
     /// When a leadership transfer was last attempted.
     pub last_transfer_at: Option<Timestamp>,
@@ -72,8 +72,8 @@ impl StepPlan {
         Self { paused, ..Self::default() }
     }
 
-    /// Adds a change to the batch and returns true, unless proposals are paused, the shard has one pending, or the
-    /// batch is full.
+    /// Adds a change to this step's proposal. Returns false instead if proposals are paused, the shard has a pending
+    /// proposal, or the proposal is full.
     pub fn propose(
         &mut self,
         tracker: &mut ShardTracker,

@@ -85,12 +85,13 @@ impl<M: StateMachine> GroupHandle<M> {
         self.0.store.is_initialized()
     }
 
-    /// The cluster that this store is bound to, which is known shortly before the state records it.
+    /// The UUID of the cluster that this node's store belongs to. It is known shortly before the state machine records
+    /// it.
     pub fn cluster(&self) -> Option<ClusterUuid> {
         self.0.peers.cluster()
     }
 
-    /// The latest Raft message that reached this node although it was meant for another disk.
+    /// Watches the latest Raft message that reached this node but was addressed to another disk UUID.
     pub fn stray_messages(&self) -> watch::Receiver<Option<StrayMessage>> {
         self.0.peers.stray.subscribe()
     }
@@ -209,9 +210,9 @@ impl GroupHandle<Catalog> {
         Ok((catalog::reply_from_bytes(&reply)?, index + 1))
     }
 
-    /// Bootstraps the cluster, with the founders as voters and the genesis as the first command. Call it on the lowest
-    /// founder once that has contacted all others. After a crash, call it again until the state names the cluster, with
-    /// the same genesis or one for [`GroupHandle::cluster`].
+    /// Bootstraps the cluster, with the founders as voters and the genesis as the first command. Call it on the founder
+    /// with the lowest id, once that node has contacted all other founders. After a crash, call it again until the
+    /// state has a cluster UUID, with the same genesis or one with the UUID from [`GroupHandle::cluster`].
     ///
     /// # Errors
     /// [`BootstrapError`].

@@ -1,8 +1,9 @@
 //! A read lease, which lets a node answer "not found" from its own state without asking the leader.
 //!
-//! The node runs a barrier in the background. A barrier that succeeds proves that the state has everything that was committed before it
-//! began, and the lease lasts a fixed time from that beginning. A writer waits until each node has applied its change or has no older lease
-//! left. Heartbeats would not do as proof: a leader that is cut off with its region keeps sending them.
+//! The node runs a linearizable read barrier in the background. Success proves that the state has everything committed
+//! before the barrier began, and the lease lasts a fixed time from then. A writer waits until each node has applied its
+//! change or has no older lease left. Heartbeats are no such proof, because a leader that is cut off with its region
+//! keeps sending them.
 
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use super::handle::GroupHandle;
 use super::session::Lease;
 use crate::machine::StateMachine;
 
-/// The shortest lease. It is `election_min` where that is longer, as over slow links.
+/// The shortest read lease. The lease lasts `min_election_timeout` if that is longer, as over slow links.
 const MIN_LEASE: Duration = Duration::from_secs(2);
 /// How often a waiting task checks whether there is a leader.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -32,7 +33,7 @@ impl<M: StateMachine> GroupHandle<M> {
         self.lease_duration() / 4
     }
 
-    /// Renews this node's lease. Never returns.
+    /// Keeps renewing this node's read lease. Never returns.
     pub async fn renew_lease_loop(self) {
         loop {
             if self.leader().is_some() {
@@ -49,22 +50,23 @@ impl<M: StateMachine> GroupHandle<M> {
         }
     }
 
-    /// Confirms that the state has every acknowledged change: immediately under a lease, and otherwise through
-    /// [`GroupHandle::sync`].
+    /// Confirms that the local state has every acknowledged change: immediately under a read lease, and otherwise
+    /// through [`GroupHandle::fail_fast_barrier`].
     ///
     /// # Errors
-    /// As [`GroupHandle::sync`].
+    /// As [`GroupHandle::fail_fast_barrier`].
     pub async fn confirm_current(&self) -> Result<(), StaleStateError> {
         let has_lease = self.0.lease.lock().expires_at.is_some_and(|at| Instant::now() < at);
         if has_lease { Ok(()) } else { self.sync().await }
     }
 
-    /// A barrier that does not wait for an election or for the end of an outage.
+    /// Waits until the local state has every acknowledged change, but does not wait out an election or an outage.
     ///
     /// # Errors
-    /// Fails immediately if the leader is unreachable or the latest renewal failed, and otherwise if the barrier fails.
+    /// Fails immediately if the leader is unreachable or the latest lease renewal failed, and otherwise if the barrier
+    /// fails.
     pub async fn sync(&self) -> Result<(), StaleStateError> {
-        // A dead leader counts as unreachable by the time its last lease expires.
+        // With this timeout, a dead leader counts as unreachable by the time the last lease expires.
         let leader_timeout = self.lease_duration() - self.renewal_interval();
         let outage = async {
             loop {

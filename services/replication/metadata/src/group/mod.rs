@@ -90,7 +90,7 @@ impl<M: StateMachine> Group<M> {
             .build()
             .map_err(StartError::Threads)?;
         let handle = runtime.handle().clone();
-        // From here on the runtime is dropped with `shutdown_background`, also when opening fails.
+        // The guard shuts the runtime down in the background if opening the store fails.
         let mut guard = RuntimeGuard(Some(runtime));
         let result = handle
             .spawn(async move {
@@ -118,7 +118,7 @@ impl<M: StateMachine> Group<M> {
         RaftServer::new(self.handle())
     }
 
-    /// Stops Raft and closes the files. Handles keep serving the last state.
+    /// Stops Raft and closes the files. Existing handles can still read the last applied state.
     pub async fn close(mut self) {
         self.handle().stop().await;
         self.shared.store.disk.close();

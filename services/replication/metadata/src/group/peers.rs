@@ -15,7 +15,8 @@ use super::stray::StrayMessage;
 use crate::machine::StateMachine;
 use crate::store::{NodeIdentity, Store};
 
-/// Larger than any snapshot chunk and any batch of entries, since commands are bounded.
+/// Size limit of a Raft RPC message. It exceeds any snapshot chunk and, since command size is limited, any batch of
+/// entries.
 pub(super) const MAX_MESSAGE_BYTES: usize = 16 * 1024 * 1024;
 
 /// Provides channels to the peer listeners of other nodes. A connection runs on the runtime that created its channel,
@@ -49,7 +50,7 @@ pub(super) struct Peers<M> {
     generation: u16,
     channels: Arc<dyn PeerChannels>,
     store: Store<M>,
-    /// The latest message that was meant for another disk.
+    /// The latest Raft message that reached this node but was addressed to another disk UUID.
     pub(super) stray: watch::Sender<Option<StrayMessage>>,
 }
 
@@ -107,8 +108,8 @@ impl<M: StateMachine> Peers<M> {
         }
     }
 
-    /// Validates a message header and returns the sender. A fresh node binds itself to the first cluster that contacts
-    /// it.
+    /// Validates a Raft message header and returns the sender. A node with no cluster yet permanently joins the first
+    /// cluster that contacts it.
     pub(super) fn check_header(&self, header: Option<&RaftHeader>) -> Result<NodeId, ApiError> {
         let reject = |message: String| Err(ApiError::new(Reason::PeerRefused, message));
         let Some(header) = header else { return reject("the Raft message has no header".into()) };
@@ -145,8 +146,8 @@ impl<M: StateMachine> Peers<M> {
             ));
         }
         let from = NodeId(header.from_node);
-        // Reject a removed node, whatever its term. While it is still a Raft member, though, its vote may be needed to
-        // commit its removal.
+        // Reject a removed node, whatever its Raft term, unless it is still a Raft member, because its vote may be
+        // needed to commit its removal.
         let version = self.store.published.version();
         let is_member = version.membership.nodes().any(|(id, _)| *id == u64::from(from.0));
         if version.machine.is_removed(from) && !is_member {

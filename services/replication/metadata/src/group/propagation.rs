@@ -14,7 +14,7 @@ use super::session::Shared;
 use crate::machine::StateMachine;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// Timeout of one request to a node. A stalled connection may have been replaced by then.
+/// Timeout of one request to a node. It is short so that a retry can use a new connection if the old one stalled.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Extra time allowed for the network round trip.
 const ROUND_TRIP_MARGIN: Duration = Duration::from_secs(1);
@@ -24,7 +24,7 @@ const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(1);
 const LEGACY_NODE_WAIT: Duration = Duration::from_secs(1);
 
 impl<M: StateMachine> Shared<M> {
-    /// Whether `node` confirms before `deadline` that it has applied `entries` log entries.
+    /// Whether `node` confirms before `deadline` that it has applied `entry_count` log entries.
     async fn has_applied(&self, node: NodeId, entries: u64, deadline: Instant) -> bool {
         if node == self.config.node {
             return self.wait_for_applied(entries, deadline).await >= entries;
@@ -40,7 +40,7 @@ impl<M: StateMachine> Shared<M> {
                     sleep(LEGACY_NODE_WAIT.min(remaining)).await;
                     return false;
                 }
-                // The node may only be slow.
+                // A timeout does not count as a failure, because the node may only be slow.
                 Err(status) if status.code() == Code::DeadlineExceeded => {}
                 Err(status) => {
                     let error = status.message();
@@ -57,7 +57,7 @@ impl<M: StateMachine> Shared<M> {
         }
     }
 
-    /// Waits up to `wait` for `node` to apply `entries` log entries, and returns how many it has applied.
+    /// Waits up to `wait` for `node` to apply `entry_count` log entries, and returns how many it has applied.
     async fn query_applied(&self, node: NodeId, entries: u64, wait: Duration) -> Result<u64, Status> {
         let mut client = self.peers.client(node).map_err(|error| Status::unavailable(error.to_string()))?;
         let timeout_ms = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
@@ -68,7 +68,7 @@ impl<M: StateMachine> Shared<M> {
         }
     }
 
-    /// Waits until this node has applied `entries` log entries or `deadline` passes, and returns how many it has
+    /// Waits until this node has applied `entry_count` log entries or `deadline` passes, and returns how many it has
     /// applied.
     pub(super) async fn wait_for_applied(&self, entries: u64, deadline: Instant) -> u64 {
         let mut applied = self.store.published.watch_applied();
@@ -78,8 +78,8 @@ impl<M: StateMachine> Shared<M> {
 }
 
 impl<M: StateMachine> GroupHandle<M> {
-    /// Waits until `nodes`, which may include this one, have applied `entries` log entries. Returns those that are unreachable or have
-    /// not confirmed by `until`.
+    /// Waits until `nodes`, which may include the local node, have applied `entry_count` log entries. Returns the nodes
+    /// that are unreachable or have not confirmed by the deadline.
     pub async fn wait_for_propagation(
         &self,
         entries: u64,

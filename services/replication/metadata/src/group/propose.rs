@@ -89,11 +89,11 @@ pub enum BootstrapError {
 /// The result of one attempt to reach the leader.
 pub(super) enum Attempt<T> {
     Done(T),
-    /// The target is not the leader. Holds the leader that it knows of, if any.
+    /// The contacted node is not the leader. Contains the leader that the node knows of, if any.
     NotLeader(Option<NodeId>),
-    /// The attempt failed before anything was logged.
+    /// The attempt failed before anything was appended to the Raft log.
     Failed(String),
-    /// The attempt failed, but the command may have been logged.
+    /// The attempt failed, but the command may have been appended to the Raft log.
     Unknown(String),
 }
 
@@ -220,7 +220,7 @@ impl<M: StateMachine> Shared<M> {
             Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to)))) => {
                 Attempt::NotLeader(to.leader_id.and_then(to_node_id))
             }
-            // Another leader's log decides whether the entry stays.
+            // The entry may still commit, if the next leader's log contains it.
             Ok(Err(error)) => Attempt::Unknown(error.to_string()),
         }
     }

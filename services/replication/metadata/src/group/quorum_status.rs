@@ -15,9 +15,10 @@ use super::session::{GroupRaft, Shared};
 use crate::machine::StateMachine;
 use crate::members::QuorumStatus;
 
-/// A leader counts only if it was in contact, or had a quorum, within this time. Raft's own metrics may be stale.
+/// A leader is reported only if it contacted this node, or had a quorum, within this time, because Raft's own metrics
+/// may be stale.
 const LEADER_CONTACT_WINDOW: Duration = Duration::from_secs(3);
-/// Timeout for probing nodes on behalf of a caller, which waits slightly longer.
+/// Timeout for probing nodes at another node's request. The requester waits slightly longer.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl<M: StateMachine> Shared<M> {
@@ -75,10 +76,10 @@ impl<M: StateMachine> GroupHandle<M> {
         self.leader_within(LEADER_CONTACT_WINDOW)
     }
 
-    /// The leader, if it has shown within `window` that it leads.
+    /// Returns the leader, if it contacted this node or had a quorum within `max_contact_age`.
     pub(super) fn leader_within(&self, window: Duration) -> Option<NodeId> {
         let recent_leader = self.0.raft().and_then(|raft| self.0.quorum_status_within(&raft, window).leader);
-        // A sole voter needs no acknowledgements.
+        // A sole voter counts as leader without recent contact, because it needs no acknowledgements.
         let status = self.status();
         let is_sole_voter = status.role == Role::Leader && status.voters == [status.node];
         recent_leader.or(is_sole_voter.then_some(status.node))

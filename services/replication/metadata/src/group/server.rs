@@ -265,8 +265,8 @@ impl RaftRouter {
         Self { catalog, placement }
     }
 
-    /// Returns the placement server if the message is addressed to it. A message for a group that this node lacks fails
-    /// the catalog's header check.
+    /// Returns the placement group's server if the message is addressed to it. Other messages go to the catalog's
+    /// server, which rejects those for a group that this node lacks.
     ///
     /// # Errors
     /// Fails if the header names a different sender than the connection.
@@ -365,7 +365,7 @@ impl RaftService for RaftRouter {
     }
 }
 
-/// Receives a snapshot and verifies its length and checksum against `begin`.
+/// Receives a snapshot and verifies its length and checksum against `snapshot_header`.
 async fn receive_snapshot(
     chunks: &mut Streaming<v1::RaftSnapshotChunk>,
     begin: &v1::RaftSnapshotBegin,

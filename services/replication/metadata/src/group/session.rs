@@ -30,8 +30,8 @@ pub(super) struct Shared<M: StateMachine> {
     pub runtime: Handle,
     /// Allows one incoming snapshot at a time, because each is buffered in memory.
     pub install_permit: Semaphore,
-    /// The leader whose append was last accepted, and when. Raft's own metrics name a leader until it sees a later
-    /// vote, which may never happen.
+    /// The leader whose append was last accepted, and when. Tracked here because Raft's own metrics keep naming a dead
+    /// leader until a later vote, which may never come.
     pub last_leader_contact: parking_lot::Mutex<Option<(NodeId, Instant)>>,
     pub lease: parking_lot::Mutex<Lease>,
     on_fatal: FatalHandler,
@@ -43,7 +43,7 @@ pub(super) struct Shared<M: StateMachine> {
 #[derive(Default)]
 pub(super) struct Lease {
     pub expires_at: Option<tokio::time::Instant>,
-    /// The term in which the latest renewal began, if that renewal failed.
+    /// The Raft term in which the latest lease renewal began, if that renewal failed.
     pub failed_in_term: Option<u64>,
 }
 

@@ -1,31 +1,30 @@
-//! Raft messages that were meant for another disk. They prove that a bootstrapped cluster exists and expects another
-//! node at this node's address.
+//! Raft messages that were addressed to another disk UUID. They prove that a bootstrapped cluster exists and expects
+//! another node at this node's address.
 
 use meridian_types::{ClusterUuid, NodeId, Timestamp};
 
-/// The sender and addressee of a rejected message that named another disk.
+/// The sender and addressee of a Raft message that was rejected because it was addressed to another disk UUID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StrayMessage {
     /// The sender's cluster.
     pub cluster: ClusterUuid,
-    /// When that cluster was bootstrapped. Release 0.2.0 and earlier do not send it.
+    /// When the sender's cluster was bootstrapped. `None` if the sender runs release 0.2.0 or earlier.
     pub bootstrapped_at: Option<Timestamp>,
     pub from: NodeId,
-    /// The node that the message was meant for.
     pub to: NodeId,
 }
 
 impl StrayMessage {
-    /// Whether the sender belongs to an earlier bootstrap of `cluster` than the local node's, which was at
-    /// `bootstrapped_at`.
+    /// Whether the sender belongs to a bootstrap of `cluster` that happened before `bootstrapped_at`, the local node's
+    /// bootstrap time.
     pub fn is_from_earlier_bootstrap(
         &self,
         cluster: ClusterUuid,
         bootstrapped_at: Timestamp,
         local_node: NodeId,
     ) -> bool {
-        // A node id never changes its disk within one bootstrap, so a sender that knows this node by another disk is
-        // from a different one.
+        // If the sender sent no time, compare node ids: a node keeps its disk within one bootstrap, so a sender that
+        // knows this node by another disk belongs to a different bootstrap.
         self.cluster == cluster
             && self.bootstrapped_at.map_or(self.to == local_node, |sender_time| sender_time < bootstrapped_at)
     }

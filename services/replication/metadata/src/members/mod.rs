@@ -17,8 +17,8 @@ pub use quorum_status::QuorumStatus;
 /// Determines how many nodes of a group vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VoterPolicy {
-    /// Three voters per region, or one if there are five regions or more. Existing voters keep their vote until they
-    /// are removed, so founders can exceed this.
+    /// Three voters per region, or one if there are five regions or more. Founding nodes can exceed this limit, because
+    /// voters keep their vote until they are removed.
     Catalog,
     /// Five voters, or all founders if there are more.
     Placement,
@@ -39,7 +39,6 @@ impl VoterPolicy {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DesiredMember {
     pub region: RegionId,
-    /// The node's peer address.
     pub address: String,
 }
 
@@ -76,7 +75,7 @@ impl LeaderView {
 /// One membership change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MembershipStep {
-    /// Completes an interrupted change.
+    /// Completes a membership change that was interrupted in joint consensus.
     FinishJoint,
     AddLearner(NodeId),
     /// Replaces the voter set.
@@ -101,7 +100,7 @@ pub fn next_step(
     desired: &BTreeMap<NodeId, DesiredMember>,
     view: &LeaderView,
 ) -> Option<MembershipStep> {
-    // The state machine has no nodes yet.
+    // No desired nodes means that the state machine is not bootstrapped yet, so change nothing.
     if desired.is_empty() {
         return None;
     }

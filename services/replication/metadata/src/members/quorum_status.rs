@@ -15,7 +15,7 @@ pub struct QuorumStatus {
 }
 
 impl QuorumStatus {
-    /// Whether any voter set has no majority without the `lost` nodes.
+    /// Whether any voter set lacks a majority without `lost_nodes`.
     pub fn loses_quorum_without(&self, lost: &BTreeSet<NodeId>) -> bool {
         self.voter_sets.iter().any(|voters| voters.difference(lost).count() <= voters.len() / 2)
     }

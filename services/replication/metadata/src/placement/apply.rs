@@ -61,7 +61,8 @@ impl Placement {
         self.shards.get(&id).ok_or_else(|| shard_not_found(id))
     }
 
-    /// Returns the row for mutation. Call it only after validation.
+    /// Returns a shard's row for mutation. Call this only after validating the change, so that a rejection changes
+    /// nothing.
     pub(super) fn shard_mut(&mut self, id: ShardId) -> Result<&mut ShardRow, PlacementError> {
         self.shards.get_mut(&id).ok_or_else(|| shard_not_found(id))
     }

@@ -47,7 +47,7 @@ pub enum ChangeMembers {
         epoch: LeaderEpoch,
         /// The new leader, which must be a member.
         node: NodeId,
-        /// The boot that responded to the fence request.
+        /// The boot number with which the node answered the fence request. The result is void once the node restarts.
         boot: Boot,
     },
     /// Sets or clears the shard's learner.
@@ -77,12 +77,12 @@ pub enum ChangeMembers {
         shard: ShardId,
         /// The member to replace.
         from: NodeId,
-        /// The node that takes its place.
+        /// The node that receives the replica.
         to: NodeId,
     },
-    /// Cancels a [`ChangeMembers::Move`].
+    /// Cancels a [`PlacementChange::Move`].
     CancelMove { shard: ShardId },
-    /// Records a skipped transaction, or updates its record.
+    /// Records that readers stop waiting for another region's open transaction, or updates that record.
     PutSkip(Skip),
     /// Removes the record of a skipped transaction.
     RemoveSkip(Skip),

@@ -202,7 +202,7 @@ pub(super) fn reply_to_wire(reply: &Reply) -> v1::PlacementReply {
     }
 }
 
-/// An unknown error code decodes as `Unspecified`. The message still describes the remedy.
+/// Decodes a placement reply. An unknown error code becomes `Unspecified`, and its message is kept.
 pub(super) fn reply_from_wire(wire: v1::PlacementReply) -> Reply {
     let error_from_wire = |refused: v1::PlacementRefused| {
         let code = PlacementErrorCode::try_from(refused.code).unwrap_or(PlacementErrorCode::Unspecified);

@@ -1,7 +1,7 @@
-//! Creates shard rows, and starts, completes and settles their epochs.
+//! Creates shard rows, starts and completes their elections, and finishes replica set changes.
 //!
 //! The voting sets cannot change between `BeginEpoch(e)` and `Elect(e)`: a replica set change starts its own epoch, and
-//! settling needs a leader. So the promises for `e` are always counted over the right sets.
+//! finishing one needs a leader. So the promises for `e` are always counted over the right sets.
 
 use meridian_types::{Boot, LeaderEpoch, NodeId, SetVersion, ShardId, counted};
 

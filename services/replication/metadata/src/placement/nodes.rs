@@ -10,7 +10,7 @@ use super::reply::{Outcome, PlacementError, PlacementErrorCode as Code, malforme
 use super::rows::{NodeRow, NodeState, RegionInfo};
 use super::state::Placement;
 
-/// Long enough for a scheme, a DNS name and a port.
+/// Length limit of a node address: enough for a scheme, a DNS name and a port.
 const MAX_ADDRESS_BYTES: usize = 300;
 
 impl Placement {

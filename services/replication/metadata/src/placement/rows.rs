@@ -34,7 +34,8 @@ pub struct NodeRow {
     pub state: NodeState,
 }
 
-/// A shard's elected leader. It includes the boot, so a restarted process leads nothing until it is elected again.
+/// A shard's elected leader. It includes the node's boot number, so that a restarted process leads nothing until it is
+/// elected again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ElectedLeader {
     pub epoch: LeaderEpoch,
@@ -47,7 +48,7 @@ pub struct ElectedLeader {
 pub struct Move {
     /// The member to replace.
     pub from: NodeId,
-    /// The node that takes its place.
+    /// The node that receives the replica.
     pub to: NodeId,
 }
 
@@ -69,7 +70,7 @@ pub struct ShardRow {
     pub latest_epoch: LeaderEpoch,
     /// The last elected leader. Superseded if [`ShardRow::latest_epoch`] is higher.
     pub elected: Option<ElectedLeader>,
-    /// An operator's move that has not finished.
+    /// A replica move that an operator requested and that has not finished.
     pub pending_move: Option<Move>,
 }
 
@@ -85,8 +86,8 @@ impl ShardRow {
             || self.previous_members.as_ref().is_some_and(|previous| previous.contains(&node))
     }
 
-    /// Whether the node is a voter, the learner or part of a pending move. The previous set counts, because elections
-    /// may still need it.
+    /// Whether the node is a voter, the learner or part of a pending move. Voters include the previous replica set,
+    /// because elections may still need it.
     pub fn involves(&self, node: NodeId) -> bool {
         self.is_voter(node)
             || self.learner == Some(node)
@@ -103,20 +104,19 @@ impl ShardRow {
     }
 }
 
-/// A transaction that was skipped in one lane.
+/// An open transaction of another region that this region's readers no longer wait for in one lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Skip {
-    /// The lane, which another region writes.
+    /// The transaction's lane, which another region writes.
     pub lane: Lane,
     /// The producer of the transaction.
     pub producer: ProducerId,
-    /// The transaction's first offset.
     pub first: Offset,
-    /// The end of the lane when it was skipped. Readers wait again for batches from here on: their arrival shows that the origin is back.
+    /// The end of the lane when the transaction was skipped. Readers wait again for later batches, because their
+    /// arrival shows that the origin region is back.
     pub next: Offset,
-    /// When it was skipped.
     pub skipped_at: Timestamp,
-    /// When the region found that it was committed.
+    /// When this region learned that the skipped transaction had committed after all. `None` if it has not.
     pub committed_at: Option<Timestamp>,
 }
 

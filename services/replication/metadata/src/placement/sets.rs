@@ -32,8 +32,8 @@ impl Placement {
         let members = sorted_members(shard, members)?;
         let row = self.require_shard(shard)?;
         check_version(shard, row, version)?;
-        // Elections need both sets, whichever is current, so a change can safely be reverted. The previous set may
-        // have an electable member when the new one has none.
+        // Allow reverting a leaderless change, because the previous set may have an electable member when the new set
+        // has none. This is safe because elections need both sets, whichever is current.
         let is_revert = row.previous_members.as_ref() == Some(&members) && row.leader().is_none();
         if row.previous_members.is_some() && !is_revert {
             return Err(reject(
@@ -102,7 +102,8 @@ impl Placement {
         Ok(())
     }
 
-    /// Validates a move against the state. The driver checks that the target is live and has space.
+    /// Validates a replica move against the placement. Whether the target is live and has disk space is left to the
+    /// driver.
     pub(crate) fn check_move(&self, shard: ShardId, from: NodeId, to: NodeId) -> Outcome {
         let row = self.require_shard(shard)?;
         if !row.members.contains(&from) {

@@ -31,7 +31,8 @@ impl Placement {
         !self.has_skipped || max_feature_level >= FeatureLevel::V0_3.number()
     }
 
-    /// Merges `skip` into any existing record, so that a repeated or late proposal never undoes progress.
+    /// Merges `skip` into any existing record of the same transaction, so that a repeated or late proposal never undoes
+    /// progress.
     pub(super) fn put_skip(&mut self, skip: Skip) {
         self.has_skipped = true;
         let existing = self.skips.entry((skip.lane, skip.first)).or_insert(skip);

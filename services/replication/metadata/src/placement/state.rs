@@ -11,18 +11,20 @@ use super::rows::{NodeRow, NodeState, RegionInfo, ShardRow, Skip};
 pub struct Placement {
     pub(crate) region_info: Option<RegionInfo>,
     pub(crate) nodes: BTreeMap<NodeId, NodeRow>,
-    /// These ids and disks are never accepted again, because a returning node may hold data that the region abandoned.
+    /// The ids of removed nodes. They are never accepted again, because a returning node may store data that the region
+    /// abandoned.
     pub(crate) removed_nodes: BTreeSet<NodeId>,
     pub(crate) removed_disks: BTreeSet<DiskUuid>,
     pub(crate) shards: BTreeMap<ShardId, ShardRow>,
     /// Skipped transactions, by lane and first offset.
     pub(crate) skips: BTreeMap<(Lane, Offset), Skip>,
-    /// Stays set after the last skip is removed, because the log may still hold those changes.
+    /// Whether any transaction was ever skipped. It remains set after the last record is removed, because the Raft log
+    /// may still contain changes that older builds cannot apply.
     pub(crate) has_skipped: bool,
 }
 
 impl Placement {
-    /// `None` before the region is bootstrapped.
+    /// The region's identity and replication factor. `None` before the region is bootstrapped.
     pub fn region_info(&self) -> Option<RegionInfo> {
         self.region_info
     }

@@ -49,7 +49,8 @@ pub fn required_node_changes(catalog: &Catalog, placement: &Placement, view: &Le
     }
     changes.leaves =
         replaced_nodes(catalog, placement).filter_map(|node| next_removal_step(placement, node)).collect();
-    // Replacing a node gives up its data only while the node is unreachable.
+    // Remove a replaced node that stores unplaced data only while it is unreachable, because removal abandons that
+    // data.
     let is_reachable = |node| view.members.get(&node).is_some_and(|state| *state != MemberState::Unreachable);
     let holders = || catalog.region(info.region).map(|region| region.holders()).unwrap_or_default();
     changes.leaves.retain(|change| match *change {
@@ -61,11 +62,11 @@ pub fn required_node_changes(catalog: &Catalog, placement: &Placement, view: &Le
     changes
 }
 
-/// Checks that a node holds no shard from before a restore that is still unplaced. Placement does not know of such
-/// data, so it would accept the removal. Once the shard is placed, its replica set protects the data.
+/// Checks that a node stores no shard from before a restore that still lacks a replica set. Placement does not know of
+/// such data, so it would accept the removal.
 ///
-/// `holders` is [`crate::catalog::RegionRow::holders`]. A stale `placement` is safe, because a placed shard stays
-/// placed.
+/// `holders` is [`crate::catalog::RegionRow::past_shard_holders`]. A stale `placement` is safe, because a shard never
+/// loses its replica set.
 ///
 /// # Errors
 /// [`PlacementError`] if removing the node could lose events.
@@ -241,7 +242,8 @@ mod tests {
 
     const OLD_SHARD: ShardId = ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(0) };
 
-    /// Region 1 right after a restore, with nothing placed. Only node 3 holds [`OLD_SHARD`]. Node 4 replaces it.
+    /// Returns region 1 right after a restore, with no shard placed. Only node 3 stores [`PAST_SHARD`], and node 4
+    /// replaces node 3.
     fn restored_region() -> (Catalog, Placement) {
         let mut seqs = vec![Seq::ZERO; 16];
         seqs[0] = Seq(7);

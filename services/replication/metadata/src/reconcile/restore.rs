@@ -8,9 +8,9 @@ use crate::catalog::{Catalog, RestoreRegion};
 use crate::members::QuorumStatus;
 use crate::placement::Placement;
 
-/// Returns the restore that is needed if a majority of the region's voters were replaced, with `past` left empty.
-/// `statuses` must come from *every* remaining node: if any voter set still had a majority, one of them would know of
-/// it.
+/// Returns the restore that is needed if a majority of the region's voters were replaced, with `past_incarnations` left
+/// empty. `statuses` must come from *every* remaining node, because any one of them may know of a voter set that still
+/// has a majority.
 pub fn required_restore(
     catalog: &Catalog,
     region: &RegionName,
@@ -56,9 +56,11 @@ pub fn required_restore(
     })
 }
 
-/// Returns the restore that is needed if a shard's replica set has permanently lost its majority although placement has
-/// not, with `past` left empty. Such a set cannot be changed, because that needs a leader. `unreachable` lists the
-/// replaced nodes that no node can reach. Reachable nodes, and those whose loss leaves a majority, are drained instead.
+/// Returns the restore that is needed if a shard's replica set, but not the placement group, has permanently lost its
+/// majority. Such a set cannot be repaired, because that needs a leader. `past_incarnations` is left empty.
+///
+/// `unreachable` lists the replaced nodes that no node can reach. Reachable nodes, and those whose loss leaves a
+/// majority, are drained instead.
 pub fn required_shard_restore(
     catalog: &Catalog,
     region: &RegionName,

@@ -37,7 +37,7 @@ const CRC_RANGE: std::ops::Range<usize> = 16..20;
 /// The unit that a disk writes atomically.
 const SECTOR_BYTES: usize = 512;
 
-/// The open anchor file and its current contents.
+/// The open anchor file, which records the Raft vote and how much of the log must exist.
 #[derive(Debug)]
 pub(crate) struct Anchor {
     path: PathBuf,
@@ -104,7 +104,8 @@ impl Anchor {
         Self::read(path, Box::new(file)).map(Some)
     }
 
-    /// Reads the file without opening it for writing, so another process may own it. `None` if it does not exist.
+    /// Reads the anchor file read-only, so that it works while another process owns the store. `None` if the file does
+    /// not exist.
     pub(crate) fn peek(path: &Path) -> Result<Option<RaftAnchor>, StoreError> {
         match File::open(path) {
             Ok(file) => Self::read(path, Box::new(file)).map(|anchor| Some(anchor.state)),
@@ -141,8 +142,8 @@ impl Anchor {
         Ok(Self { path: path.to_owned(), file, state })
     }
 
-    /// Rewrites both slots so that what was read is durable; see the module docs. The older slot goes first, so that
-    /// the generations on disk never drift further apart.
+    /// Rewrites both slots, because their contents may so far exist only in the page cache. The older slot goes first,
+    /// so that the generations on disk never drift further apart.
     pub(crate) fn rewrite_slots(&self) -> Result<(), StoreError> {
         let slots = self.file.read().map_err(StoreError::io(&self.path))?;
         for generation in [self.state.generation + 1, self.state.generation] {
@@ -154,9 +155,10 @@ impl Anchor {
     }
 
     fn write_slot(&self, slot: &[u8], offset: u64) -> Result<(), StoreError> {
-        // A write that fails for lack of space can be retried.
+        // Keep the write's error kind, because a write that fails for lack of space can be retried.
         self.file.write(slot, offset).map_err(StoreError::io(&self.path))?;
-        // After a failed sync the disk's contents are unknown, whatever the error kind.
+        // Drop the sync's error kind so that nothing retries, because the disk's contents are unknown after a failed
+        // sync.
         let sync = self.file.sync().map_err(|error| io::Error::other(error.to_string()));
         sync.map_err(StoreError::io(&self.path))
     }

@@ -15,7 +15,7 @@ use prost::Message;
 use super::error::StoreError;
 use crate::raft::{Entry, LogId, entry_from_wire, entry_to_wire, log_id_from_wire, log_id_to_wire};
 
-/// The key of the last purged log id.
+/// The RocksDB key of the last purged log id.
 pub(super) const PURGED_KEY: &[u8] = b"p";
 
 pub(super) fn entry_key(index: u64) -> [u8; 9] {
@@ -24,10 +24,10 @@ pub(super) fn entry_key(index: u64) -> [u8; 9] {
     key
 }
 
-/// The first key after all entries.
+/// The first RocksDB key that sorts after all log entries.
 pub(super) const ENTRIES_END: &[u8] = b"m";
 
-/// Parses the log index from an entry's key.
+/// Parses the log index from an entry's RocksDB key.
 pub(super) fn index_from_key(key: &[u8]) -> Option<u64> {
     let index: [u8; 8] = key.strip_prefix(b"l")?.try_into().ok()?;
     Some(u64::from_be_bytes(index))

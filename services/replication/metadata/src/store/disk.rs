@@ -14,7 +14,7 @@ use crate::raft::{Entry, LogId, log_id_to_wire};
 /// A small memtable keeps WAL replay at startup short.
 const MEMTABLE_BYTES: usize = 8 * 1024 * 1024;
 
-/// The open files of one group.
+/// The open log, anchor and snapshot files of one Raft group.
 pub(crate) struct Disk {
     /// The group's directory.
     pub(super) dir: PathBuf,
@@ -95,7 +95,7 @@ impl Disk {
         })
     }
 
-    /// Deletes the entries after `after`, or all entries if it is `None`.
+    /// Deletes the log entries after `last_kept_id`, or all entries if it is `None`.
     pub(super) fn truncate(&self, after: Option<LogId>) -> Result<(), StoreError> {
         run_blocking(|| {
             let mut writer = self.writer();
@@ -114,7 +114,7 @@ impl Disk {
         })
     }
 
-    /// Deletes the entries up to and including `upto`.
+    /// Deletes the log entries up to and including `purge_through`.
     pub(super) fn purge(&self, upto: LogId) -> Result<(), StoreError> {
         run_blocking(|| {
             let mut writer = self.writer();
@@ -194,7 +194,8 @@ pub(super) fn db_options(create: bool) -> Options {
     let mut options = Options::default();
     options.create_if_missing(create);
     options.set_paranoid_checks(true);
-    // This mode silently stops at a corruption or torn tail. The anchor decides whether enough was recovered.
+    // This mode silently stops at a corruption or torn tail, so the anchor file is used to check that enough was
+    // recovered.
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     options.set_write_buffer_size(MEMTABLE_BYTES);
     options.set_max_total_wal_size(8 * MEMTABLE_BYTES as u64);

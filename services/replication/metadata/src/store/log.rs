@@ -1,4 +1,4 @@
-//! Implements openraft's log storage on top of [`Disk`].
+//! Implements openraft's log storage on top of [`GroupFiles`].
 
 use std::fmt::Debug;
 use std::io;

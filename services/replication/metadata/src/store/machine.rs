@@ -14,7 +14,7 @@ use super::published::{PublishedState, StateVersion};
 use crate::machine::{StateMachine, UnsupportedError};
 use crate::raft::{Entry, LogId, ReplyBytes, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 
-/// Applies entries, publishes the resulting versions and stores snapshots.
+/// Applies Raft log entries, makes each resulting state visible to readers, and stores snapshots.
 pub(crate) struct MachineStore<M> {
     disk: Arc<Disk>,
     published: Arc<PublishedState<M>>,
@@ -26,7 +26,7 @@ impl<M> MachineStore<M> {
     }
 }
 
-/// Applies one entry to a version that is not published yet.
+/// Applies one log entry to a copy of the state that readers cannot see yet.
 pub(super) fn apply_entry<M: StateMachine>(
     machine: &mut M,
     membership: &mut StoredMembership,
@@ -77,7 +77,7 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for MachineStore<M> {
             }
             self.published.publish(StateVersion { machine: Arc::new(machine), applied, membership });
         }
-        // Reply only after publishing, so that the caller sees its change in the state.
+        // Reply only after the new state is visible to readers, so that the caller sees its own change.
         for (responder, reply) in replies {
             responder.send(ReplyBytes(reply));
         }
@@ -107,7 +107,7 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for MachineStore<M> {
     }
 }
 
-/// Builds a snapshot of one version while later entries are applied.
+/// Builds a snapshot of one version of the state while later log entries are applied.
 pub(crate) struct SnapshotBuilder<M> {
     disk: Arc<Disk>,
     version: Arc<StateVersion<M>>,

@@ -79,8 +79,8 @@ impl<M: StateMachine> Store<M> {
 
     fn reopen(dir: &Path, owner: NodeIdentity, anchor: Anchor) -> Result<Self, StoreError> {
         let recovered = read_store::<M>(dir, owner, anchor.state())?;
-        // As with the anchor, the log may exist only in the page cache. Opening RocksDB flushes it to a table and
-        // writes a new manifest.
+        // Reopen the log for writing, because it may so far exist only in the page cache. Opening RocksDB flushes it
+        // to a table and writes a new manifest.
         let db = DB::open(&db_options(false), Disk::log_dir(dir)).map_err(|e| rocksdb_error(dir, &e))?;
         anchor.rewrite_slots()?;
         let writer = Writer { anchor, last: recovered.last, purged: recovered.purged };
@@ -204,7 +204,7 @@ impl<M> RecoveredState<M> {
     }
 }
 
-/// Reads the whole log, checks it against the anchor, and applies what was committed.
+/// Reads the whole Raft log, checks it against the anchor file, and applies the committed entries.
 fn scan<M: StateMachine>(dir: &Path, db: &DB, anchor: &RaftAnchor) -> Result<RecoveredState<M>, StoreError> {
     let log_dir = Disk::log_dir(dir);
     let damaged = |detail: String| StoreError::damaged(&log_dir, detail);

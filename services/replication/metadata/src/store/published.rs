@@ -20,7 +20,7 @@ pub(crate) struct PublishedState<M> {
     version: ArcSwap<StateVersion<M>>,
     /// Number of applied log entries, which is the last applied index plus one.
     applied: watch::Sender<u64>,
-    /// Held while the next version is built.
+    /// Serialises updates: locked while the next version of the state is built.
     pub(super) update_lock: Mutex<()>,
 }
 

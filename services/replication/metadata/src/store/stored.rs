@@ -18,9 +18,9 @@ use crate::machine::StateMachine;
 /// The contents of a group's directory.
 #[derive(Clone, Debug)]
 pub struct StoredGroup<M> {
-    /// The state that a start would recover.
+    /// The state that the node would recover on starting.
     pub machine: Arc<M>,
-    /// The term of this node's last vote.
+    /// The Raft term of this node's last vote.
     pub term: u64,
     /// Number of entries ever appended to the log, including purged ones.
     pub entries: u64,

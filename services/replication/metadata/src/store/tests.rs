@@ -195,7 +195,8 @@ fn read_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     by_path
 }
 
-/// Excludes RocksDB's info log, lock and option files, which hold no data and change on every open.
+/// Whether a file contains stored data. RocksDB's info log, lock and option files do not, and they change on every
+/// open.
 fn is_data(path: &Path) -> bool {
     let name = path.file_name().unwrap().to_string_lossy();
     !name.starts_with("LOG") && name != "LOCK" && !name.starts_with("OPTIONS") && name != "IDENTITY"

@@ -298,7 +298,7 @@ async fn resumes_interrupted_bootstrap() {
     }
 }
 
-/// Other founders can bootstrap, because the lowest one may be permanently lost.
+/// Any founder may bootstrap, because the founder with the lowest id may be permanently lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_bootstraps_apply_once() {
     let (net, mut nodes) = start_nodes(3, |_| ()).await;
@@ -362,7 +362,7 @@ async fn rejects_foreign_nodes_and_wrong_disks() {
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert_eq!(nodes[2].handle().state().cluster(), None);
     assert!(!nodes[2].handle().is_initialized());
-    // The node has a new port but the others' channels use the old one, so send their message by hand.
+    // Send a message for the old disk by hand, because the other nodes' channels still use the wiped node's old port.
     let mut client = RaftServiceClient::connect(format!("http://{}", net.address(3))).await.unwrap();
     let for_old_disk = RaftHeader { to_node: 3, to_disk: disk(3).to_string(), ..header() };
     client.barrier(barrier_request(Some(for_old_disk))).await.expect_err("it has another disk");

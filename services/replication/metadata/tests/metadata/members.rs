@@ -72,7 +72,7 @@ async fn membership_changes_survive_leader_failures() {
     assert_eq!(nodes[3].handle().status().role, Role::Learner);
     create_stream(&nodes[3].handle(), "asked-of-a-learner").await;
 
-    // With a fifth node both become voters, even though the leader has just died.
+    // With a fifth node, nodes 4 and 5 both become voters, even though the leader has just died.
     let dead = wait_for_leader(&nodes).await;
     nodes[dead].stop().await;
     nodes.push(Node::new(5, &net, |_| ()).await);

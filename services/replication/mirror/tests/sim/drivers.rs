@@ -13,7 +13,6 @@ use rand::RngExt;
 use super::invariants::MAX_FRAME_BYTES;
 use super::{Conn, Event, Reply, SHARDS, Session, Side, Simulation, total_bytes};
 
-/// The feed's read size.
 const CHUNK_BYTES: u64 = 2_000;
 
 impl Simulation {
@@ -66,7 +65,8 @@ impl Simulation {
         }
     }
 
-    /// Cuts a connection. The sink notices soon, or never if the network drops the notification too.
+    /// Cuts a connection. The sink (the mirroring side) notices soon, or never if the network drops the notification
+    /// too.
     pub(super) fn cut_connection(&mut self, id: u64) {
         let is_noticed = self.rng.random_bool(0.7);
         let Some(conn) = self.conns.get_mut(&id) else { return };
@@ -150,7 +150,7 @@ impl Simulation {
         }
     }
 
-    // Source side.
+    // Handling of requests at the source.
 
     pub(super) fn handle_request(&mut self, conn: u64, request: LinkEffect) {
         if !self.is_delivering(conn) {
@@ -291,7 +291,7 @@ impl Simulation {
         self.step_feed(conn, input);
     }
 
-    // Sink side.
+    // Handling of responses at the sink (the mirroring side).
 
     pub(super) fn handle_response(&mut self, id: u64, reply: Reply) {
         if !self.is_delivering(id) {

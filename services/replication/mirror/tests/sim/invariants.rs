@@ -108,7 +108,8 @@ impl Invariants {
     ) {
         self.buffered.retain(|&(index, seq, _)| mirrors[index].applied() < seq);
         let buffered_bytes: u64 = self.buffered.iter().map(|&(_, _, bytes)| bytes).sum();
-        // The overdraft of a closed connection is still buffered, but no connection accounts for it.
+        // Allow for the credit overdraft of closed connections, whose frames are still buffered although no connection
+        // accounts for them.
         let overdrawn = (max_connections - 1) * MAX_FRAME_BYTES;
         let outstanding = unused_credit.iter().sum::<i64>().saturating_add_unsigned(buffered_bytes);
         let limit = credit.max(buffered_bytes) + overdrawn;

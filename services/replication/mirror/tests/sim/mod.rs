@@ -67,7 +67,7 @@ enum Side {
     Sink,
 }
 
-/// A message from the source to the sink.
+/// A message from the source to the sink (the mirroring side).
 enum Reply {
     Feed(FeedEffect),
     Pong(Duration),
@@ -86,7 +86,7 @@ enum Event {
     DiskRead(u64, FeedEffect),
     Advanced(u64, usize, SourceMark),
     SendMarks(u64, u64),
-    /// The sink's watcher reads a shard's state.
+    /// The mirroring side's watcher reads a shard's state.
     PollMirror(u64, usize),
     MirrorChanged(u64, usize, Box<MirrorState>),
     Append(u64, usize, LeaderEpoch, Vec<Frame>),
@@ -431,7 +431,8 @@ impl Simulation {
             let active = self.sink_conns.values().filter_map(|conn| self.conns.get(conn));
             let unused_credit: Vec<i64> =
                 active.map(|conn| conn.granted as i64 - conn.received as i64).collect();
-            // The main connection plus one per node, since its node may already have an extra connection.
+            // Allow the main connection plus one per node, because the main connection's node may also have an extra
+            // connection.
             let max_connections = 1 + u64::from(self.nodes);
             self.invariants.check_credit(
                 self.config.credit_bytes,
@@ -456,7 +457,7 @@ impl Simulation {
         }
     }
 
-    // Sites.
+    // Starting and crashing the source and the sink.
 
     fn start(&mut self, side: Side) {
         self.boot += 1;
@@ -526,7 +527,7 @@ impl Simulation {
                     self.invariants.check_ack(index, ack, &self.source[index])
                 }
                 (Side::Sink, Observation::Acked(_)) => {
-                    panic!("seed {}: a copy acknowledges nothing", self.seed)
+                    panic!("seed {}: a mirror must not acknowledge a publish", self.seed)
                 }
                 (Side::Source, Observation::Appended(_)) => {}
             }

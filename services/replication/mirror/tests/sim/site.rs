@@ -103,7 +103,7 @@ impl SimShard {
         self.step(Input::Fence { epoch }, now, observations);
     }
 
-    /// Crashes the process. The first `retained` queued writes reach the disk without being confirmed.
+    /// Crashes the process. The first `retained_count` queued writes reach the disk without being confirmed.
     pub fn crash(&mut self, retained: usize) {
         let Some(process) = self.process.take() else { return };
         for queued in process.queued.into_iter().take(retained) {
@@ -250,7 +250,7 @@ impl SimShard {
         }
     }
 
-    /// Returns applied frames starting at `from`, up to `max_bytes` but at least one if available.
+    /// Returns applied frames starting at `from_seq`, up to `max_bytes` but at least one if available.
     pub fn read(&self, from: Seq, max_bytes: u64) -> Vec<Frame> {
         let mut bytes = 0;
         let applied = &self.durable[..self.applied() as usize];
@@ -262,8 +262,8 @@ impl SimShard {
         read.cloned().collect()
     }
 
-    /// Simulates restoring an old disk: only the first `retained` frames remain, and the promised epoch is optionally
-    /// reset.
+    /// Simulates restoring an old disk: only the first `retained_count` frames remain, and the promised epoch is
+    /// optionally reset.
     pub fn rewind(&mut self, retained: usize, reset_promise: bool) {
         assert!(self.process.is_none());
         self.durable.truncate(retained);

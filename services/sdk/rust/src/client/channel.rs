@@ -57,7 +57,7 @@ impl Future for ResponseFuture {
 /// Replaces a generic "transport error" with its cause, if known.
 fn explain_error(error: transport::Error, connect_error: &ConnectErrorSlot) -> StdError {
     let status = Status::from_error(error.into());
-    // tonic maps HTTP/2's INADEQUATE_SECURITY to this code.
+    // tonic reports HTTP/2's INADEQUATE_SECURITY as `PermissionDenied`, which here means that the port requires TLS.
     if status.code() == Code::PermissionDenied {
         connect_error.record(TLS_REQUIRED);
     }

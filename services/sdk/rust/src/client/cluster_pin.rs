@@ -1,5 +1,5 @@
-//! Pins a client to the cluster bootstrap that responded first. Two bootstraps share a UUID only after a split brain,
-//! and events that one acknowledges are missing in the other.
+//! Pins a client to the bootstrap ID of the first node that responds. After a split brain, two separately bootstrapped
+//! clusters share a UUID, and events that one acknowledges are missing in the other.
 
 use std::sync::Arc;
 
@@ -20,8 +20,8 @@ impl ClusterPin {
         }
     }
 
-    /// Pins the bootstrap ID of a response, or rejects a conflicting one, whose request was sent before any ID was
-    /// pinned.
+    /// Pins the bootstrap ID of a response, or rejects it if it conflicts with the pinned ID. A conflict is possible if
+    /// the request was sent before any ID was pinned.
     pub(super) fn accept(&self, response: &HeaderMap) -> Result<(), Status> {
         let Some(received) = response.get(BOOTSTRAP_KEY) else { return Ok(()) };
         let mut pinned = self.0.lock();

@@ -60,7 +60,7 @@ impl Credentials {
         file.last_read = Instant::now();
         match read_api_key(&file.path) {
             Ok(key) => (self.value, file.is_invalid) = (bearer_header(&key), false),
-            // The file may be partly written.
+            // Keep the previous API key, because the file may be only partly written.
             Err(error) => {
                 if !std::mem::replace(&mut file.is_invalid, true) {
                     tracing::warn!(%error, "failed to reload the API key; using the previous key");

@@ -28,7 +28,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct Discovery {
     running: bool,
     last_refresh: Option<Instant>,
-    /// Counts refreshes. Each starts at a different node, because one that is cut off has stale information.
+    /// Number of refreshes started. Each refresh begins at a different node, because a node that is cut off from its
+    /// region has stale information.
     rounds: usize,
 }
 
@@ -111,7 +112,7 @@ impl Client {
         if !self.inner.options.discover {
             return;
         }
-        // Continue after a timeout too, which only costs an extra hop.
+        // Continue after a timeout too, because a batch sent to the wrong node only costs an extra hop.
         if *updates.borrow_and_update() == 0 {
             let _ = tokio::time::timeout(HEDGE_DELAY, updates.changed()).await;
         }
@@ -121,13 +122,13 @@ impl Client {
         let _ = tokio::time::timeout(HEDGE_DELAY, probes_done).await;
     }
 
-    /// Checks in the background that a discovered address leads to its node. Behind a port mapping or load balancer it
-    /// may not, and events must not wait for that.
+    /// Checks in the background that a discovered address leads to its node, which may not be so behind a port mapping
+    /// or load balancer. Publishing does not wait for the check.
     pub(super) fn probe_address(&self, node: NodeIndex) {
         let (client, guard) = (self.clone(), ProbeGuard(Arc::clone(&self.inner), node));
         tokio::spawn(async move {
             let probe = async {
-                // Use a temporary connection, since most consumers need none to every node.
+                // Use a temporary connection, because most consumers do not need a connection to every node.
                 let channel = client.dedicated_channel(node);
                 Ok::<_, Status>(cluster(channel).get_topology(v1::GetTopologyRequest {}).await?.into_inner())
             };
@@ -171,7 +172,7 @@ impl Client {
                     let options = &self.inner.options;
                     self.inner.state.lock().apply_topology(node, topology, shards.as_ref(), options);
                     in_flight.retain(|(other, sent_at)| *other != node && sent_at.elapsed() >= HEDGE_DELAY);
-                    // These nodes were queried earlier and have not responded.
+                    // Mark as failed the nodes that were queried earlier and have not responded.
                     in_flight.into_iter().for_each(|(slow_node, _)| self.mark_failed(slow_node));
                     return;
                 }
@@ -194,7 +195,7 @@ impl Client {
         let result = topology.and_then(|topology| {
             let shards = match shards {
                 Ok(shards) => Some(shards.into_inner()),
-                // An older node, which is the only one in its region.
+                // An older node lacks this call, but is always the only node in its region.
                 Err(status) if status.code() == Code::Unimplemented => None,
                 Err(status) => return Err(status),
             };

@@ -63,7 +63,7 @@ use crate::{
 const WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 /// The largest window that HTTP/2 allows.
 const MAX_WINDOW_BYTES: u32 = (1 << 31) - 1;
-/// Fits the largest batch plus the enclosing message.
+/// Maximum gRPC message size. It fits the largest batch plus the enclosing message.
 pub(crate) const MAX_MESSAGE_BYTES: usize = BATCH_BYTES + 1024 * 1024;
 /// The minimum time allowed for a call's last attempt.
 const LAST_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(250);
@@ -105,8 +105,8 @@ struct State {
     tls: LazyTls,
     /// If set, replaces the network with an in-process connector.
     in_process: Option<InProcessConnector>,
-    /// The scheme for discovered addresses. It follows the configured endpoints, so that a key meant for TLS is never
-    /// sent in plaintext.
+    /// The URL scheme for discovered addresses. It follows the configured endpoints, so that an API key meant for TLS
+    /// is never sent in plaintext.
     scheme: &'static str,
     /// Whether any node has ever responded.
     has_connected: bool,
@@ -119,10 +119,11 @@ struct State {
 struct NodeConnection {
     endpoint: Endpoint,
     connect_error: ConnectErrorSlot,
-    /// The shared channel for unary calls. Long streams get their own connections, so that none waits behind another's
-    /// window.
+    /// The shared channel for unary calls. Long-lived gRPC streams get their own connections, so that they do not
+    /// compete for one HTTP/2 flow-control window.
     channel: Option<LazyConnection>,
-    /// Whether the node forwards calls, once known. Cleared on failure, since a reconnect may reach another node.
+    /// Whether the node forwards calls to other nodes, once known. Cleared on failure, because a reconnect may reach a
+    /// different node.
     forwarding: Option<Forwarding>,
 }
 
@@ -255,7 +256,7 @@ impl Client {
                 Ok(identity) => {
                     TenantName::new(identity.tenant.as_str()).map_err(|_| ambiguous_tenant_error(&identity))
                 }
-                // This node predates tenants.
+                // The node's release predates tenants, so use the default tenant.
                 Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => Ok(TenantName::default()),
                 Err(error) => Err(error),
             }
@@ -401,8 +402,8 @@ impl Client {
         self.dedicated_channel_with_window(node, 0)
     }
 
-    /// Creates a separate connection whose window fits `bytes` of batches plus one message. A consumer that grants this
-    /// much credit can receive it all without reading, and so never ties up server memory.
+    /// Creates a separate connection whose HTTP/2 window fits `bytes` of batches plus one message. A consumer that
+    /// grants this much credit can then buffer everything itself, so a slow reader never ties up server memory.
     pub(crate) fn dedicated_channel_with_window(&self, node: NodeIndex, bytes: u64) -> Channel {
         let bytes = u32::try_from(bytes).unwrap_or(MAX_WINDOW_BYTES).saturating_mul(2);
         let window = bytes.saturating_add(MAX_MESSAGE_BYTES as u32).clamp(WINDOW_BYTES, MAX_WINDOW_BYTES);
@@ -509,7 +510,8 @@ impl Client {
         Some(SdkError::Foreign { endpoints, code: String::new(), message: block.to_string() })
     }
 
-    /// Whether this node blocks the client, so that another should be tried without delay.
+    /// Whether connections to this node fail for a reason that needs an operator, so that another node should be tried
+    /// without delay.
     fn is_blocked(&self, node: NodeIndex) -> bool {
         self.inner.state.lock().blocking_error(node).is_some()
     }
@@ -531,7 +533,7 @@ impl Client {
                 self.inner.state.lock().mark_failed(node);
                 self.refresh();
             }
-            // Any other node would respond the same way.
+            // Do not switch nodes, because any other node would respond the same way.
             Some(Fault::Rejected(_) | Fault::Foreign { .. }) => {}
         }
     }
@@ -629,8 +631,7 @@ impl Client {
     }
 }
 
-/// Builds the error for a principal with several tenants, for which the node names none and would reject requests
-/// without one.
+/// Builds the error for a principal that has grants in several tenants, so that the node cannot pick a default one.
 fn ambiguous_tenant_error(identity: &v1::WhoAmIResponse) -> SdkError {
     let tenants = identity.grants.iter().filter_map(|grant| Some(grant.resource.split_once('/')?.0));
     let tenants: BTreeSet<&str> = tenants.collect();
@@ -676,7 +677,7 @@ impl State {
     }
 
     /// Returns a connection error that needs an operator. Once any node has responded, only errors with the client's
-    /// own certificate count, since node errors may be transient, as during certificate rotation.
+    /// own certificate count, because node errors may be transient, as during certificate rotation.
     fn blocking_error(&self, node: NodeIndex) -> Option<ConnectError> {
         self.connections[node.0]
             .connect_error

@@ -27,10 +27,10 @@ struct NodeEntry {
     endpoint: String,
     /// The ID that the node behind the endpoint reports.
     id: Option<NodeId>,
-    /// Whether the caller configured this endpoint. Only discovered nodes can be removed.
+    /// Whether the caller configured this endpoint (a seed). Unlike a discovered node, a seed is never removed.
     is_seed: bool,
     is_removed: bool,
-    /// Whether the endpoint is a seed, or has led to its node since its last failure.
+    /// Whether the endpoint is a seed, or has been confirmed to reach the expected node since its last failure.
     is_verified: bool,
     /// Whether a probe of the endpoint is running.
     is_probing: bool,

@@ -11,13 +11,13 @@ use meridian_wire::v1::{GetTopologyResponse, ListShardsResponse};
 /// The leaders of one region's own shards.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Routes {
-    /// The region's incarnation, and how many shards it has.
+    /// The region's current origin (its ID and incarnation) and its number of shards.
     home: Option<(Origin, u16)>,
     leaders: HashMap<ShardNo, (LeaderEpoch, Option<NodeId>)>,
 }
 
 impl Routes {
-    /// Applies a node's report. `shards` is `None` if its version does not report leaders.
+    /// Applies a node's report. `shards` is `None` if the node's release does not report shard leaders.
     pub(crate) fn update(&mut self, topology: &GetTopologyResponse, shards: Option<&ListShardsResponse>) {
         let home = home_origin(topology);
         if self.home != home {

@@ -63,13 +63,13 @@ pub(super) enum Forwarding {
 /// The nodes that may serve a call, and the direct channels to them.
 pub(crate) struct TargetNodes {
     nodes: Vec<NodeId>,
-    /// Selects the node to call. It advances only after a retryable failure.
+    /// Selects the node to call from `nodes`. It advances only after a retryable failure.
     cursor: AtomicUsize,
     /// Channels to the nodes that had to be dialled directly.
     direct_channels: Mutex<HashMap<NodeId, Channel>>,
 }
 
-/// Advances the cursor when dropped unless `stays` is set, so that a cancelled call also moves on to the next node.
+/// Advances the cursor when dropped unless `keep_node` is set, so that a cancelled call also moves on to the next node.
 struct RotationGuard<'a> {
     cursor: &'a AtomicUsize,
     position: usize,
@@ -92,7 +92,7 @@ impl TargetNodes {
         Self { nodes, cursor: AtomicUsize::new(0), direct_channels: Mutex::default() }
     }
 
-    /// Makes one attempt through the connected node `via`.
+    /// Makes one attempt to call a target node through `connected_node`.
     pub(crate) async fn call<T, F>(
         &self,
         client: &Client,
@@ -125,7 +125,8 @@ impl TargetNodes {
             Forwarding::Unsupported(_) => None,
             Forwarding::Supported => match call(cluster_for(channel.clone(), Some(node))).await {
                 Err(status) if is_node_unreachable(&status) => Some(status),
-                // A load balancer led to a node that does not forward.
+                // The wrong node responded, because a load balancer led to a node that does not forward. Dial the
+                // target directly.
                 Ok(response) if responding_node(response.metadata()) != Some(node) => None,
                 response => return response,
             },
@@ -138,7 +139,7 @@ impl TargetNodes {
                 }
                 response
             }
-            // The forwarding node's error is more informative.
+            // Prefer the forwarding node's error, which is more informative than the dial error.
             Err(error) => Err(forward_error.unwrap_or_else(|| error.into())),
         }
     }

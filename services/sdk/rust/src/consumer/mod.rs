@@ -213,7 +213,7 @@ struct OpenBatch {
 
 /// The part of a response that is relevant to the caller.
 enum Received {
-    /// A batch is ready in `Consumer::batch`.
+    /// A batch is ready in `Consumer::current_batch`.
     Batch,
     Gap(Gap),
     Mark(Mark),
@@ -362,7 +362,7 @@ impl Consumer {
         }
     }
 
-    /// Waits for the next batch, gap or mark, reconnecting as needed. A batch is left in `self.batch`.
+    /// Waits for the next batch, gap or mark, reconnecting as needed. A batch is left in `self.current_batch`.
     async fn next_message(&mut self) -> Result<Received, ConsumeError> {
         if self.stream.tenant.is_empty() {
             self.stream.tenant = self.client.tenant().await?.into();
@@ -424,7 +424,7 @@ impl Consumer {
         for record in batch.records.by_ref().filter(|record| record.offset >= batch.first) {
             self.resume.advance(batch.lane, record.offset.plus(1));
             let event = record.event;
-            // Batches arrive whole, and their events are not ordered by time.
+            // Filter each event by time, because batches arrive whole and their events are not ordered by time.
             if self.not_before.is_some_and(|first| event.timestamp < first) {
                 continue;
             }
@@ -560,7 +560,7 @@ impl Consumer {
                 self.retry_at = Some(now + delay);
                 Ok(())
             }
-            // `StreamNotFound` occurs if no earlier event has identified the stream.
+            // A recreated stream is reported as `StreamNotFound` if no earlier event has identified the stream.
             Fault::Rejected(error)
                 if matches!(error.reason, Reason::StreamRecreated | Reason::StreamNotFound) =>
             {
@@ -572,7 +572,7 @@ impl Consumer {
 }
 
 impl Consumer {
-    /// Converts a rejection into `OtherStream` if the server names the stream that has the name now.
+    /// Converts a rejection into `OtherStream` if the server reports the ID of a new stream with the same name.
     fn recreated_error(&self, error: ApiError) -> ConsumeError {
         let found = error.metadata.get("stream_id").and_then(|id| id.parse().ok()).map(StreamId);
         match (self.resume.cursor(), found) {
@@ -596,8 +596,8 @@ impl Consumer {
         }
     }
 
-    /// Retries damaged data until the timeout, since it may be repaired or intact on another node. This has its own
-    /// timer, because opening a subscription keeps succeeding.
+    /// Makes a damaged-data error retryable until the timeout, because the data may be repaired or intact on another
+    /// node. Damage needs its own timer, because each successful resubscription resets the general one.
     fn retry_if_damaged(&mut self, fault: Fault, now: Instant) -> Fault {
         let Fault::Rejected(error) = &fault else { return fault };
         if error.reason != Reason::Damaged {
@@ -617,7 +617,7 @@ impl Consumer {
 
 /// How long to wait for a deleted stream to be recreated.
 const RECREATE_GRACE: Duration = Duration::from_secs(2);
-/// Gives a repair time to finish, since reopening a subscription has a cost.
+/// Delay before rereading damaged data. It gives a repair time to finish, because reopening a subscription is costly.
 const DAMAGED_RETRY_DELAY: Duration = Duration::from_millis(500);
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(1);
 

@@ -38,7 +38,7 @@ impl ReadPosition {
         Self { from, cursor, partitions: BTreeSet::new(), assigned_stream_partitions: 0 }
     }
 
-    /// Restricts reading to these partitions. The filter is applied here too, because older nodes send all.
+    /// Restricts reading to these partitions. The client filters too, because older nodes send all partitions.
     pub(crate) fn set_partitions(&mut self, partitions: impl IntoIterator<Item = Partition>) {
         self.partitions = partitions.into_iter().collect();
     }
@@ -243,7 +243,7 @@ mod tests {
         let mut position = started(StartFrom::Time(Timestamp(1)));
         assert_eq!(position.admit(lane(1), Offset(4), 4, Offset(6)), Ok(Admission::From(Offset(6))));
         position.advance(lane(1), Offset(8));
-        // From then on, the lane is checked for holes as usual.
+        // After its first batch, the lane is checked for missing offsets as usual.
         assert!(matches!(
             position.admit(lane(1), Offset(9), 1, Offset(9)),
             Err(ConsumeError::Hole { expected: Offset(8), .. })
@@ -264,7 +264,7 @@ mod tests {
         let mut position = started(StartFrom::Start);
         position.set_partitions([Partition(0)]);
         let other = Lane { partition: Partition(1), ..lane(1) };
-        // These would be holes in a selected partition.
+        // These skipped offsets would be errors in a selected partition.
         assert_eq!(position.admit(other, Offset(3), 2, Offset(3)), Ok(Admission::Skip));
         assert_eq!(position.on_gap(other, Offset(7), Offset(9)), Ok(None));
         let mut mark = Cursor::start(STREAM);

@@ -21,7 +21,7 @@ pub(super) struct Group {
     members: BTreeMap<String, Member>,
     /// Members that were replaced by another process with the same instance ID.
     fenced: BTreeSet<String>,
-    /// Indexed by partition.
+    /// The owner of each partition, indexed by partition number.
     assignments: Vec<Assignment>,
     pub(super) committed: Cursor,
 }
@@ -106,7 +106,8 @@ impl Group {
         Ok(())
     }
 
-    /// Removes members whose session has expired. They may have processed more than they committed.
+    /// Removes members whose session has expired. Events stored so far in their partitions are flagged as possible
+    /// redeliveries, because those members may have processed more than they committed.
     fn expire_members(&mut self, now: u64, latest_hlc: Hlc) {
         let is_dead = |member: &Member| now >= member.last_heartbeat_ms.saturating_add(member.session_ms);
         let dead = self.members.iter().filter(|(_, member)| is_dead(member));
@@ -185,15 +186,15 @@ impl Group {
             epoch: assignment.epoch,
             give_up: assignment.is_revoked,
             repeated_before_hlc: assignment.repeated_before.0,
-            // There is no other region.
+            // Always 0, because the fake bus has no other region.
             repeated_region: 0,
         };
         assignments.map(row).collect()
     }
 
-    /// Keeps how far a member has come; the partitions that are not its own any more.
+    /// Stores a member's committed positions, and returns the partitions that it no longer owns.
     ///
-    /// `fixed` replaces the member's balanced assignment.
+    /// `fixed_assignment` replaces the member's balanced assignment.
     pub(super) fn commit(
         &mut self,
         request: &v1::CommitRequest,

@@ -8,7 +8,7 @@ use meridian_wire::v1;
 /// expire, trims are logged instead of rejected, and streams are listed in pages of two.
 #[derive(Debug, Default)]
 pub struct Hooks {
-    /// Ignores a subscription's stream id, partition filter and time filter, as the first release does.
+    /// Ignores a subscription's stream id, partition filter and time filter, as release 0.1.0 does.
     pub ignores_filters: bool,
     /// Leaves heartbeats unanswered.
     pub mutes_heartbeats: bool,
@@ -29,7 +29,7 @@ pub struct Hooks {
 }
 
 impl Hooks {
-    /// Unassigns the revoked partitions that the member no longer holds. Returns whether there were any.
+    /// Unassigns the revoked partitions that the member's heartbeat no longer claims. Returns whether there were any.
     pub(super) fn release_revoked(&mut self, request: &v1::HeartbeatRequest) -> bool {
         let before = self.assignment.len();
         let is_held = |partition: u32| request.holds.iter().any(|held| held.partition == partition);

@@ -128,7 +128,7 @@ fn open_connection(region: &Arc<Region>) -> DuplexStream {
         .add_service(StreamServiceServer::new(service.clone()))
         .add_service(GroupServiceServer::new(service.clone()))
         .add_service(QueueServiceServer::new(service));
-    // This task ends immediately, and the connection is served by its own.
+    // This task ends immediately, because the server spawns a separate task to serve the connection.
     tokio::spawn(server.serve_with_incoming(tokio_stream::once(Ok::<_, Infallible>(server_io))));
     client_io
 }

@@ -59,7 +59,7 @@ struct QueuedEvent {
 
 #[derive(Debug)]
 enum State {
-    /// Available to workers from `from_ms` on.
+    /// Available to workers from `available_at_ms` on.
     Waiting {
         from_ms: u64,
     },

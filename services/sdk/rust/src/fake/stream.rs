@@ -196,7 +196,8 @@ impl Stream {
         Ok(v1::PublishedBatch { first: Some(first), events: info.events, duplicate: duplicate_of.is_some() })
     }
 
-    /// Returns the earliest stored batch after `next` and advances `next` past it. An empty `partitions` means all.
+    /// Returns the earliest stored batch after `read_cursor` and advances the cursor past it. An empty `partitions`
+    /// means all.
     pub(super) fn next_batch(&self, next: &mut Cursor, partitions: &[u32]) -> Option<v1::Batch> {
         let logs = self
             .logs
@@ -258,7 +259,7 @@ impl Stream {
 /// Returns a batch's events from `first_wanted` on.
 pub(super) fn records(batch: &v1::Batch) -> impl Iterator<Item = Record> + use<> {
     let first = Offset(batch.first_wanted);
-    // The batch was validated when it was published.
+    // Ignore decoding errors, because the batch was validated when it was published.
     let records = decode(batch.batch.clone(), &Limits::STORED).into_iter().flatten();
     records.filter(move |record| record.offset >= first)
 }

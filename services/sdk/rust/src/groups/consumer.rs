@@ -338,7 +338,7 @@ impl GroupConsumer {
     fn on_read_error(&mut self, error: ConsumeError) -> Result<(), GroupError> {
         (self.reader, self.reader_version) = (None, None);
         let since = *self.missing_since.get_or_insert_with(Instant::now);
-        // The group soon reports the stream that has the name now.
+        // Keep retrying a deleted stream, because if it was recreated the group soon reports the new stream.
         if is_stream_deleted(&error) && since.elapsed() < self.options.session_timeout {
             return Ok(());
         }

@@ -87,7 +87,7 @@ pub(super) struct Assignment {
     pub(super) partitions: Vec<AssignedPartition>,
     /// The committed positions, which also identify the stream.
     pub(super) cursor: Cursor,
-    /// The group's active region if that is another one, and otherwise empty.
+    /// The group's active region if it is not the member's region, and otherwise empty.
     pub(super) active_region: String,
     /// The stream's partition count that the assignment was made for.
     pub(super) stream_partitions: u32,
@@ -99,7 +99,7 @@ pub(super) struct AssignedPartition {
     pub(super) epoch: u64,
     pub(super) is_revoked: bool,
     pub(super) repeated_before: Hlc,
-    /// Any event published in this region may be a redelivery.
+    /// If set, any event that was published in that region may be a redelivery.
     pub(super) repeated_region: Option<RegionId>,
 }
 
@@ -107,7 +107,7 @@ pub(super) struct AssignedPartition {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Notification {
     Assigned(Vec<Partition>),
-    /// The application must confirm these partitions with [`Member::finish`].
+    /// These partitions are being revoked. The application must confirm with [`Member::finish_revoked`].
     Revoked(Vec<Partition>),
     Lost(Vec<Partition>),
     /// The member has left the group until the application requests an event again.
@@ -118,9 +118,9 @@ pub(super) enum Notification {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ReadPlan {
     pub(super) from: Cursor,
-    /// Never empty.
+    /// The partitions to read. Never empty.
     pub(super) partitions: Vec<Partition>,
-    /// See [`Assignment::stream_partitions`].
+    /// See [`Assignment::stream_partition_count`].
     pub(super) stream_partitions: u32,
 }
 
@@ -254,8 +254,8 @@ impl Member {
         let mut effects = Vec::new();
         if self.membership == Membership::Active {
             if self.busy_since.is_some_and(|since| now >= since + self.config.max_handling) {
-                // Leave without a request, so that the current work stays uncommitted and is redelivered as possibly
-                // repeated.
+                // Leave without notifying the group, so that the events being processed stay uncommitted and are
+                // flagged as possible redeliveries.
                 self.deactivate(GroupError::HandledTooLong { allowed: self.config.max_handling });
             } else {
                 self.release_finished(now);
@@ -281,7 +281,7 @@ impl Member {
         }
         let heartbeat = (!self.heartbeat_in_flight).then_some(self.next_heartbeat);
         let session = self.session_renewed_at.map(|renewed_at| renewed_at + self.config.session_timeout);
-        // A waiting application may receive an event immediately.
+        // If the application is waiting, count from now, because it may receive an event immediately.
         let handling = Some(self.busy_since.unwrap_or(now) + self.config.max_handling);
         let auto_commits = self.config.commit_interval.is_some() && !self.is_committing;
         let commit = auto_commits.then_some(self.next_commit.max(self.commit_retry_at));
@@ -335,12 +335,13 @@ impl Member {
                     revoked.push(row.partition);
                 }
             } else if !row.is_revoked {
-                // A revoked partition that is not owned was already released before the group learnt of it.
+                // Take over only unrevoked partitions: a revoked one that this member does not own was already
+                // released, and the group has not learnt of that yet.
                 self.owned.insert(row.partition, OwnedPartition::new(&row, &assignment.cursor));
                 assigned.push(row.partition);
             }
         }
-        // After a partition increase, the old subscription gets no more events.
+        // A change in the partition count needs a new read plan, because the old subscription gets no more events.
         let count_changed = self.stream_partitions != assignment.stream_partitions;
         self.stream_partitions = assignment.stream_partitions;
         if count_changed || !assigned.is_empty() || !revoked.is_empty() {
@@ -379,8 +380,8 @@ impl Member {
         }
     }
 
-    /// Rejoins with the last known generation, by which the group distinguishes this member from a new process with its
-    /// instance ID.
+    /// Rejoins the group with the last known generation, so that the group can tell this member from a new process with
+    /// the same instance ID.
     fn rejoin(&mut self, now: Instant) {
         self.session_renewed_at = None;
         // Ignore the response to any heartbeat in flight.
@@ -533,8 +534,8 @@ impl Member {
         })
     }
 
-    /// Records the delivery of a lane up to `next`, read under plan `version`. Returns `None` if the plan is outdated
-    /// or the partition is not owned.
+    /// Records the delivery of a lane up to `next_offset`, read under plan `version`. Returns `None` if the plan is
+    /// outdated or the partition is not owned.
     pub(super) fn deliver(
         &mut self,
         (lane, next, hlc): (Lane, Offset, Hlc),
@@ -571,7 +572,7 @@ impl Member {
         });
     }
 
-    /// Marks a lane as processed up to `next`. Returns false if its partition is no longer owned in `epoch`.
+    /// Marks a lane as processed up to `next_offset`. Returns false if its partition is no longer owned in `epoch`.
     pub(super) fn mark_processed(&mut self, lane: Lane, epoch: u64, next: Offset) -> bool {
         let owned = self.owned.get_mut(&lane.partition).filter(|owned| owned.epoch == epoch);
         let Some(owned) = owned.filter(|_| lane.stream == self.stream) else { return false };
@@ -595,7 +596,7 @@ impl Member {
         active.map(|(partition, _)| *partition).collect()
     }
 
-    /// Returns the group's active region if that is another one.
+    /// Returns the group's active region if it is not the member's region.
     pub(super) fn active_region(&self) -> Option<&str> {
         (!self.active_region.is_empty()).then_some(self.active_region.as_str())
     }
@@ -634,8 +635,8 @@ impl Member {
         }
     }
 
-    /// Builds the last heartbeat, or `None` if no longer a member. Without `leaves`, the partitions stay assigned until
-    /// the session expires.
+    /// Builds the last heartbeat, or `None` if no longer a member. Unless the heartbeat leaves the group, the
+    /// partitions stay assigned until the session expires.
     pub(super) fn final_heartbeat(&mut self, leaves: bool) -> Option<Heartbeat> {
         let is_member = self.membership == Membership::Active;
         is_member.then(|| Heartbeat { wait: Duration::ZERO, ..self.heartbeat(leaves) })

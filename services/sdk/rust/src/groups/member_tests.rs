@@ -115,7 +115,7 @@ impl Fixture {
         std::iter::from_fn(|| self.member.next_notification()).collect()
     }
 
-    /// Tries to deliver the event before `next`, and returns whether that was allowed.
+    /// Tries to deliver the event before `next_offset`, and returns whether that was allowed.
     fn deliver(&mut self, partition: u32, next: u64) -> bool {
         let version = self.member.version();
         self.member.deliver((lane(partition), Offset(next), Hlc(7)), version, self.now).is_some()
@@ -228,7 +228,7 @@ fn ignores_response_to_older_heartbeat() {
         fixture.respond(stale.id, 9, &[assigned(5, 1)]);
     }
     assert_eq!((fixture.notifications(), fixture.read_positions()), (vec![], vec![(0, 10)]));
-    // This response predates the group learning of the release.
+    // The group sent this response before it learnt that partition 1 was released.
     fixture.respond(newer.id, 2, &[assigned(0, 1), revoked(1, 1)]);
     assert_eq!((fixture.notifications(), fixture.read_positions()), (vec![], vec![(0, 10)]));
 }

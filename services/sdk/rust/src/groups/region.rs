@@ -12,7 +12,7 @@ use tonic::Status;
 
 use crate::client::{Channel, Client, NodeIndex, cluster, groups};
 
-/// The region of one member.
+/// Remembers the region that a group member belongs to.
 #[derive(Default)]
 pub(super) struct RegionPin {
     /// The region that last answered a heartbeat.
@@ -39,7 +39,7 @@ impl RegionPin {
         channel: Channel,
         member: &v1::HeartbeatRequest,
     ) -> Result<(), Status> {
-        // With one endpoint, the client knows the nodes of only one region.
+        // No check is needed with one endpoint, because the client then knows the nodes of only one region.
         let Some((first, _)) = client.endpoints().split_once(',') else { return Ok(()) };
         if member.scope() == v1::GroupScope::Global {
             return Ok(());
@@ -59,7 +59,8 @@ impl RegionPin {
         match (group_scope(channel.clone(), member, "").await?, home) {
             (Some(v1::GroupScope::Global), _) | (Some(_), None) => Ok(()),
             (_, Some(home)) => Err(wrong_region_error(&member.group, &home)),
-            // The member is starting while its first endpoint is down, and would create the group here.
+            // The member is starting while its first endpoint is down. Check the other regions first, so that it does
+            // not create a duplicate group here.
             (None, None) => {
                 for other in &topology.regions {
                     let scope = group_scope(channel.clone(), member, &other.name).await?;

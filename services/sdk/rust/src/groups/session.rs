@@ -71,7 +71,8 @@ struct JoinGuard(Option<Arc<Session>>);
 
 impl Drop for JoinGuard {
     fn drop(&mut self) {
-        // A static member is expected to return and take over this assignment.
+        // Do not leave as a static member (one with an instance ID), because it is expected to return and take over
+        // its assignment.
         let session = self.0.take().filter(|session| session.request_template.instance.is_empty());
         if let (Some(session), Ok(runtime)) = (session, Handle::try_current()) {
             // Ignore a failure, since the caller has already given up.
@@ -137,12 +138,13 @@ impl Session {
                 let input = Arc::clone(&session).heartbeat(heartbeat).await;
                 if let Input::HeartbeatFailed { error, .. } = input {
                     if matches!(error, SdkError::Refused(_)) {
-                        // No node has registered the member.
+                        // There is no need to leave the group, because the rejection means that no node has registered
+                        // the member.
                         guard.0 = None;
                     }
                     return Err(error.into());
                 }
-                // The only possible effect is a notification, which the application polls for itself.
+                // Ignore the effects: the only possible one is a notification, which the application polls for itself.
                 session.with_member(|member, now| {
                     member.mark_busy(now);
                     member.step(input, now);
@@ -207,7 +209,7 @@ impl Session {
 
     /// Sends a heartbeat, retrying until a node responds.
     async fn heartbeat(self: Arc<Self>, heartbeat: Heartbeat) -> Input {
-        // A member without a session to lose can afford to wait for a connection.
+        // A joining member has no session to lose, so it can use the longer timeout.
         let response_timeout = match heartbeat.wait {
             Duration::ZERO => self.client.options().attempt_timeout,
             _ => Duration::from_millis(self.request_template.session_timeout_ms) / 6,

@@ -18,8 +18,8 @@ impl BufferPool {
         Self { buffers: Vec::new(), buffer_bytes: bytes.min(meridian_types::limits::BATCH_BYTES) }
     }
 
-    /// Returns the size at which a batch moves into a pooled buffer. Its content is thus copied only once, and no batch
-    /// occupies more than eight times its size.
+    /// Returns the size at which a growing batch moves into a pooled buffer. With this size, a batch is copied only
+    /// once and occupies at most eight times its length.
     pub(super) fn threshold(&self) -> usize {
         self.buffer_bytes / 8
     }

@@ -40,11 +40,11 @@ use recreated::RecreatedStream;
 
 /// After this long without a response, the leaders are refreshed, since the node may have lost leadership.
 pub(super) const LEADER_PROBE_AFTER: Duration = Duration::from_millis(300);
-/// How long to wait for a former leader before resending its unanswered batches to the new one. Skipped if it was
-/// already slow to respond.
+/// How long to wait for a former leader before resending its unanswered batches to the new leader. There is no wait if
+/// the former leader was already slow to respond.
 const OLD_LEADER_GRACE: Duration = Duration::from_millis(500);
-/// Sequence errors are retried until they have persisted for this long and this many times. With several nodes, a
-/// deposed leader may reject correct sequences.
+/// The minimum time and number of attempts for which sequence errors are retried, because a deposed leader may reject
+/// correct sequences.
 const SEQUENCE_ERROR_GRACE: (Duration, u32) = (Duration::from_secs(5), 4);
 
 /// How long to wait for a deleted stream to be recreated.
@@ -54,7 +54,7 @@ const RECREATE_GRACE: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     pub(crate) stream: StreamRef,
-    /// The ID of the stream that currently has the name.
+    /// The ID of the stream. It changes if the stream is deleted and recreated under the same name.
     pub(crate) stream_id: StreamId,
     /// The partition count used to map keys to partitions.
     pub(crate) partitions: u32,
@@ -91,7 +91,7 @@ pub(crate) struct Pushed<T> {
     pub(crate) is_blocked: bool,
 }
 
-/// The result of a batch, with the waiters to notify.
+/// A batch's acknowledgement or error, with the callers that wait for it.
 #[derive(Debug)]
 pub(crate) struct Outcome<W> {
     pub(crate) waiters: W,
@@ -103,7 +103,7 @@ struct Attempt {
     node: NodeIndex,
     partition: usize,
     sequence: Sequence,
-    /// Whether the response is no longer awaited, because the batch goes to another node.
+    /// Whether this request's response is ignored, because its batch is resent to another node.
     is_abandoned: bool,
 }
 
@@ -132,7 +132,7 @@ impl Connection {
 pub(crate) struct Core<W> {
     settings: Settings,
     durability: DurabilityRequirement,
-    /// Includes newly added partitions to which no key is mapped yet.
+    /// The send queue of each partition, including newly added partitions to which no key is mapped yet.
     partitions: Vec<Partition<W>>,
     /// Whether partitions were added and the earlier requests are being drained.
     is_repartitioning: bool,
@@ -148,19 +148,19 @@ pub(crate) struct Core<W> {
     next_request: u64,
     /// Whether the region has more than one node.
     has_several_nodes: bool,
-    /// Whether the leaders may have changed.
+    /// Whether the partition leaders may have changed and should be looked up again.
     leaders_stale: bool,
-    /// Whether another task has something to act on.
+    /// Whether the publisher's background tasks have new work and must be woken.
     needs_wake: bool,
-    /// Number of events without an outcome.
+    /// The number of queued events that are neither acknowledged nor failed yet.
     pending: u64,
     /// When the last acknowledgement arrived, or an event was queued while none was pending.
     last_progress: Instant,
     region_health: RegionHealth,
     errors: NodeErrors,
-    /// Set after the stream was recreated, until all requests to the old one are answered.
+    /// The stream that replaced the deleted one. Set until all requests to the deleted stream have a response.
     recreated: Option<RecreatedStream>,
-    /// Since when the stream has been missing.
+    /// When a node first reported that the stream does not exist.
     missing_since: Option<Instant>,
     fatal_error: Option<PublishError>,
     outcomes: VecDeque<Outcome<W>>,
@@ -281,12 +281,12 @@ impl<W: Waiters> Core<W> {
         }
     }
 
-    /// Returns and clears the flag that the leaders may have changed.
+    /// Returns whether the partition leaders must be looked up again, and clears that flag.
     pub(crate) fn take_leaders_stale(&mut self) -> bool {
         std::mem::take(&mut self.leaders_stale)
     }
 
-    /// Returns and clears the flag that another task must be woken.
+    /// Returns whether the background tasks must be woken, and clears that flag.
     pub(crate) fn take_needs_wake(&mut self) -> bool {
         std::mem::take(&mut self.needs_wake)
     }
@@ -373,7 +373,8 @@ impl<W: Waiters> Core<W> {
     }
 
     pub(crate) fn on_disconnected(&mut self, node: NodeIndex, fault: Option<&Fault>) {
-        // A node answers every request it has accepted before closing a stream for a quota.
+        // After a quota error, unanswered requests were never accepted, because a node answers all accepted ones
+        // before it closes the connection.
         if let Some(Fault::Retry { reason: Some(Reason::QuotaExceeded), .. }) = fault {
             self.mark_never_sent(node);
         }
@@ -382,19 +383,19 @@ impl<W: Waiters> Core<W> {
         for partition in self.partitions.iter_mut().filter(|partition| partition.has_in_flight_at(node)) {
             partition.on_disconnected();
         }
-        // The node's outstanding batches may go to another node now.
+        // Wake the other connections, because this node's unanswered batches may now go to another node.
         self.needs_wake = true;
         if let Some(fault) = fault {
             self.errors.record_failure(node, fault);
         }
     }
 
-    /// Undoes the attempts of a connection whose requests never reached the node.
+    /// Decrements the send count of the batches in flight to `node`, because their requests never reached it.
     pub(crate) fn mark_never_sent(&mut self, node: NodeIndex) {
         for attempt in
             self.attempts.values_mut().filter(|attempt| attempt.node == node && !attempt.is_abandoned)
         {
-            // Ensure that no attempt is undone twice.
+            // Mark the request so that its batch's send count is not decremented twice.
             attempt.is_abandoned = true;
             let window = &mut self.partitions[attempt.partition].window;
             if let Some(batch) = window.iter_mut().find(|batch| batch.sequence == attempt.sequence) {
@@ -403,8 +404,8 @@ impl<W: Waiters> Core<W> {
         }
     }
 
-    /// Whether a node is neither a target nor awaited, so that its connection can be closed before abandoned requests
-    /// delay later ones.
+    /// Whether no partition sends to `node` or awaits a response from it. Its connection should then be closed, so that
+    /// abandoned requests do not delay later ones.
     pub(crate) fn is_unneeded(&self, node: NodeIndex) -> bool {
         let is_awaited = |attempt: &Attempt| attempt.node == node && !attempt.is_abandoned;
         self.partitions.iter().all(|partition| partition.target() != node)
@@ -428,7 +429,8 @@ impl<W: Waiters> Core<W> {
     }
 
     pub(crate) fn on_response(&mut self, now: Instant, response: PublishBatchesResponse) {
-        // An abandoned request's response may describe a deleted stream.
+        // Ignore the partition count in the response to an abandoned request, because it may describe a deleted
+        // stream.
         if self.attempts.get(&response.request_id).is_some_and(|attempt| !attempt.is_abandoned) {
             self.on_partitions(now, repartition::reported_partitions(&response));
         }
@@ -452,12 +454,12 @@ impl<W: Waiters> Core<W> {
             connection.last_response = now;
             connection.pending = connection.pending.saturating_sub(1);
         }
-        // The partition itself may no longer exist.
+        // Ignore the response to an abandoned request, whose partition may no longer exist.
         if is_abandoned {
             return;
         }
         let partition = &mut self.partitions[index];
-        // If the batch has failed meanwhile, the response only frees its slot.
+        // Count the response even if its batch has already failed, so that the partition stops waiting for it.
         partition.on_response();
         self.needs_wake |= partition.target() != node;
         let Some(batch) = partition.window.iter_mut().find(|batch| batch.sequence == sequence) else {
@@ -494,7 +496,7 @@ impl<W: Waiters> Core<W> {
                 return self.schedule_retry(now, index, after, text);
             }
             Fault::Rejected(error) if error.reason == Reason::StreamRecreated => {
-                // This attempt stored nothing.
+                // Do not count this attempt, because it cannot have stored the batch.
                 batch.attempts -= 1;
                 return self.on_recreated(now, index, error);
             }
@@ -505,8 +507,8 @@ impl<W: Waiters> Core<W> {
                 }
                 return self.fail_pending(now, &error);
             }
-            // The previous batch was rejected and will be resent first. If that one starts the session, the server
-            // does not know the session yet.
+            // This sequence error only follows from the rejection of an earlier batch, so resend both in order. If the
+            // earlier batch starts the session, the server does not know the session yet.
             Fault::Rejected(error) if !was_oldest && is_sequence_error(error.reason) => {
                 return partition.rewind(now);
             }
@@ -557,7 +559,8 @@ impl<W: Waiters> Core<W> {
         for DroppedBatch { waiters, events, attempts } in self.partitions[index].drop_all(now) {
             let error = first.take().unwrap_or_else(|| PublishError::Abandoned {
                 earlier: Arc::clone(&earlier),
-                // The server accepts no sequence after a rejected one.
+                // If the earlier batch was not stored, neither was this batch, because the server accepts no gap in
+                // the sequence.
                 stored: if earlier.stored() == Stored::No {
                     Stored::No
                 } else {
@@ -675,7 +678,7 @@ impl<W: Waiters> Core<W> {
         std::mem::take(&mut self.outcomes)
     }
 
-    /// Returns the number of queued events without an outcome.
+    /// Returns the number of queued events that are neither acknowledged nor failed yet.
     pub(crate) fn pending(&self) -> u64 {
         self.pending
     }
@@ -691,12 +694,12 @@ impl<W: Waiters> Core<W> {
     }
 }
 
-/// Whether the rejection can be caused solely by the previous batch.
+/// Whether a batch can be rejected for this reason merely because the batch before it was rejected.
 const fn is_sequence_error(reason: Reason) -> bool {
     matches!(reason, Reason::OutOfSequence | Reason::ProducerExpired)
 }
 
-/// Converts the rejection of a batch that was sent `tries` times into an error.
+/// Converts the server's rejection of a batch that was sent `attempt_count` times into a `PublishError`.
 fn rejection_error(index: usize, tries: u32, error: ApiError) -> PublishError {
     let partition = meridian_types::Partition(index as u32);
     // With a single attempt, the rejection proves that the batch is not stored.

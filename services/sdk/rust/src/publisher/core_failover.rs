@@ -51,7 +51,7 @@ fn failover_resends_in_doubt_events_if_duplicates_allowed() {
     let mut fixture = Harness::ready();
     (0..6).for_each(|_| _ = fixture.push());
     let sent = fixture.send();
-    // A permanent rejection, which the other region may not repeat.
+    // Even a permanently rejected batch is resent, because the other region may accept it.
     fixture.reject(&sent[1], Reason::BadBatch);
     fixture.fail_over(true);
     assert!(fixture.outcomes().is_empty());
@@ -113,7 +113,7 @@ fn region_is_healthy_while_it_processes_batches() {
     fixture.reject(&sent[1], Reason::Overloaded);
     assert_eq!((fixture.core.unserved_since(), fixture.core.is_out_of_service()), (Some(fixture.now), false));
     fixture.advance(Duration::from_secs(5));
-    // The region answered a health check.
+    // Simulate a successful health check of the region.
     fixture.core.reset_region_timer(fixture.now);
     assert_eq!(fixture.core.unserved_since(), Some(fixture.now));
 }

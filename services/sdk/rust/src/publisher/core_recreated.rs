@@ -7,7 +7,7 @@ use rand::RngExt as _;
 use super::server::Server;
 use super::*;
 
-/// Builds the response saying that the name now belongs to stream `id`.
+/// Builds the error response which says that the stream was recreated with ID `id`.
 fn recreated_response(request: &PublishBatchesRequest, id: u64, partitions: u32) -> PublishBatchesResponse {
     let error = ApiError::new(Reason::StreamRecreated, "it was deleted and created again")
         .with("stream_id", id)

@@ -110,7 +110,7 @@ fn keeps_explicit_partition_and_accepts_new_one() {
     let positions: Vec<_> =
         sent.iter().map(|request| (request.partition, decode_request(request).2)).collect();
     assert!(positions.contains(&(5, vec![2])) && positions.contains(&(1, vec![3])), "{positions:?}");
-    // A lagging node cannot reduce the count.
+    // A lower partition count, reported by a lagging node, is ignored.
     fixture.core.on_partitions(fixture.now, 4);
     assert_eq!(fixture.core.partitions(), 8);
 }

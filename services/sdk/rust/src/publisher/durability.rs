@@ -15,7 +15,7 @@ use crate::client::{Client, events};
 /// The number of regions that a publisher requires, and how long it waits for them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DurabilityRequirement {
-    /// 0 means only the local region.
+    /// The number of regions that must store an event. 0 means only the local region.
     regions: u32,
     timeout: Duration,
 }

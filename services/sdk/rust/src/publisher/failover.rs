@@ -108,7 +108,7 @@ pub(super) struct RegionTarget {
 }
 
 impl RegionTarget {
-    /// `region` is the region's index in `Regions::clients`.
+    /// Creates the target for the region at this index in the publisher's list of clients.
     pub(super) fn new(region: usize, row: &v1::Stream) -> Self {
         let partitions = row.settings.as_ref().map_or(0, |settings| settings.partitions);
         let event_bytes = row.settings.as_ref().map_or(EVENT_BYTES, |settings| event_bytes(&settings.labels));
@@ -211,7 +211,7 @@ async fn with_probe_timeout<T>(request: impl Future<Output = Result<T, SdkError>
     tokio::time::timeout(PROBE_TIMEOUT, request).await.ok()?.ok()
 }
 
-/// Returns the first reachable region in `others`, after its partition leaders are known.
+/// Returns the first reachable region in `other_regions`, after its partition leaders are known.
 async fn first_reachable(others: &[(usize, Client)], stream: &str) -> Option<RegionTarget> {
     for (region, client) in others {
         let Some(row) = with_probe_timeout(client.admin().get_stream_to("publish", stream)).await else {

@@ -41,7 +41,7 @@ use crate::{PublisherOptions, SdkError};
 
 /// Memory charged per event besides its bytes, for its delivery, its waiter and its share of the batch header.
 const EVENT_OVERHEAD_BYTES: usize = 128;
-/// Fits an event of 1 MiB and the batch that carries it.
+/// The smallest publisher buffer. It fits an event of 1 MiB and the batch that carries it.
 const MIN_MEMORY_BYTES: usize = 4 * 1024 * 1024;
 
 /// An idempotent producer for one stream. Create one with [`Client::publisher`].
@@ -87,7 +87,7 @@ pub(super) struct Shared {
     wake: Wakers,
     /// Signals that a producer session may be needed.
     session_needed: Notify,
-    /// Signals that outcomes were delivered.
+    /// Signals that acknowledgements or errors were delivered to waiting callers.
     settled: Notify,
     /// The first failure since the last flush.
     failure: Mutex<Option<PublishError>>,
@@ -267,7 +267,7 @@ impl Publisher {
             }
             settled.await;
         }
-        // The latest outcomes may not have been delivered yet.
+        // Deliver the core's latest acknowledgements and errors first, so that the flush reports all failures.
         self.shared.settle(shell::now());
         self.shared.failure.lock().take().map_or(Ok(()), Err)
     }
@@ -295,7 +295,7 @@ impl Drop for Publisher {
 }
 
 impl Shared {
-    /// Delivers the core's outcomes to their waiters and releases their memory.
+    /// Delivers the core's acknowledgements and errors to the waiting callers, and releases the memory of those events.
     fn settle(&self, now: Instant) {
         // Hold the lock throughout, so that a flush that sees no pending events also sees all their failures.
         let mut failure = self.failure.lock();

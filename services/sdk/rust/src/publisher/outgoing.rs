@@ -28,12 +28,12 @@ pub(super) struct RequestBody {
     connection: Arc<ConnectionWaker>,
     node: NodeIndex,
     first_request: Option<PublishBatchesRequest>,
-    /// The batch of the request whose head was just sent. It is the next frame.
+    /// The batch bytes to send as the next HTTP/2 frame, after the rest of their request was sent.
     pending_batch: Option<Bytes>,
 }
 
 impl RequestBody {
-    /// `first` is a request that was already taken from the core for this connection.
+    /// `first_request` is a request that was already taken from the core for this connection.
     pub(super) fn new(
         shared: Arc<Shared>,
         connection: Arc<ConnectionWaker>,

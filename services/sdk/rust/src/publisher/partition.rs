@@ -1,8 +1,8 @@
 //! The send queue of one partition: an open batch, closed batches, and a window of sequenced batches. Performs no I/O.
 //!
 //! A batch gets its producer, epoch and sequence when it enters the window, and never changes after that. The window
-//! spans at most [`MAX_IN_FLIGHT`] batches from the oldest unacknowledged one, because a server remembers only that
-//! many.
+//! spans at most [`MAX_IN_FLIGHT_BATCHES`] batches from the oldest unacknowledged one, because a server remembers only
+//! that many.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -16,7 +16,8 @@ use super::error::{PublishError, Stored};
 use super::receipt::Waiters;
 use crate::client::NodeIndex;
 
-/// The window size in batches. Matches Kafka's `max.in.flight.requests.per.connection` with idempotence.
+/// The maximum number of batches in flight per partition. Matches Kafka's `max.in.flight.requests.per.connection` with
+/// idempotence.
 pub(super) const MAX_IN_FLIGHT: usize = 5;
 /// An upper bound on the bytes of a record's varints, used to decide whether an event fits in a batch.
 const RECORD_OVERHEAD: usize = 40;
@@ -64,10 +65,10 @@ pub(super) enum BatchState {
     Unsent,
     /// Sent on the current connection. `was_oldest` is true if all earlier batches were acknowledged at that time.
     Sent { was_oldest: bool },
-    /// Acknowledged, while an earlier batch is not.
+    /// Acknowledged, but still queued behind an unacknowledged batch.
     Acked,
-    /// The partition count increased. Neither this batch nor later ones are stored, and they never will be under these
-    /// sequences.
+    /// Neither this batch nor later ones are stored, and they never will be under these sequences, for example after a
+    /// partition increase.
     Returned,
 }
 
@@ -77,7 +78,7 @@ pub(super) struct SequencedBatch<W> {
     pub(super) events: u32,
     pub(super) bytes: Bytes,
     keyed: KeyedRuns,
-    /// `None` once the batch is acknowledged.
+    /// The callers that wait for the batch's events, or `None` once the batch is acknowledged.
     waiters: Option<W>,
     pub(super) state: BatchState,
     /// The number of times the batch was sent, over all connections.
@@ -127,7 +128,7 @@ pub(super) struct Partition<W> {
     target: NodeIndex,
     /// The node that has the outstanding requests.
     in_flight_node: Option<NodeIndex>,
-    /// The time at which `target` began to differ from `in_flight_node`.
+    /// When `target_node` began to differ from `in_flight_node`.
     moving_since: Option<Instant>,
     /// The start time and count of consecutive sequence errors that no earlier batch explains.
     sequence_errors: Option<(Instant, u32)>,
@@ -228,7 +229,7 @@ impl<W: Waiters> Partition<W> {
         }
     }
 
-    /// Returns whether a batch is waiting only for a new session.
+    /// Returns whether queued batches cannot be sent until a new producer session starts.
     pub(super) fn needs_session(&self, current: Option<&Session>) -> bool {
         self.session.is_none()
             && !self.is_draining
@@ -284,7 +285,7 @@ impl<W: Waiters> Partition<W> {
         (now.saturating_duration_since(since), count + 1)
     }
 
-    /// Resets the run of sequence errors after a different response.
+    /// Resets the count of consecutive sequence errors.
     pub(super) fn clear_sequence_errors(&mut self) {
         self.sequence_errors = None;
     }
@@ -310,12 +311,12 @@ impl<W: Waiters> Partition<W> {
         self.first_unsent().is_some() || self.can_sequence_next(current)
     }
 
-    /// Clears the pause if it has elapsed and no request is outstanding.
+    /// Ends the retry backoff if it has elapsed and no request is outstanding.
     pub(super) fn on_time(&mut self, now: Instant) {
         self.paused_until = self.paused_until.filter(|pause| self.outstanding > 0 || now < *pause);
     }
 
-    /// Returns the end of the pause, if only the pause prevents sending.
+    /// Returns when the retry backoff ends, if nothing else prevents sending.
     pub(super) fn wakes_at(&self) -> Option<Instant> {
         self.paused_until.filter(|_| self.outstanding == 0 && self.has_work())
     }
@@ -420,7 +421,7 @@ impl<W: Waiters> Partition<W> {
 
     /// Prepares for failover to another region. No request may be outstanding.
     ///
-    /// Batches that no attempt can have stored are marked as `Returned`. So are the others if `republish` is set;
+    /// Batches that no attempt can have stored are marked as `NotStored`. So are the others if `republish` is set;
     /// otherwise they are given up and returned to the caller.
     pub(super) fn leave_region(&mut self, republish: bool) -> Vec<DroppedBatch<W>> {
         (self.session, self.paused_until, self.sequence_errors, self.rejections) = (None, None, None, 0);

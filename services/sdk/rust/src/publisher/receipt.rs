@@ -55,7 +55,7 @@ enum Resolution {
 #[derive(Debug, Default)]
 struct Receipt {
     resolution: OnceLock<Resolution>,
-    /// One slot for each delivery that was polled.
+    /// The wakers of the tasks that wait for this batch, one for each `Delivery` that was polled.
     wakers: Mutex<Vec<Waker>>,
 }
 
@@ -103,7 +103,7 @@ impl Waiters for Promise {
 
     fn entries(&self, now: Instant) -> Vec<AcceptedEvent> {
         let events = self.events.max(1) as usize;
-        // The first event takes the remainder of the division.
+        // Split the batch's memory cost evenly among its events, and charge the remainder to the first.
         let cost = |index| self.cost / events + if index == 0 { self.cost % events } else { 0 };
         (0..self.events).map(|index| AcceptedEvent { accepted_at: now, cost: cost(index) }).collect()
     }

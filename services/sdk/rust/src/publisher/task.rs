@@ -101,7 +101,7 @@ pub(super) async fn refresh_partition_count(shared: Arc<Shared>, client: Client,
 
 /// The reason why a connection closed.
 enum CloseReason {
-    /// No partition is sent to the node any more.
+    /// No partition sends batches to the node any more.
     Unneeded,
     /// The publisher has stopped.
     PublisherStopped,
@@ -127,7 +127,7 @@ pub(super) async fn send_batches(shared: Arc<Shared>, mut regions: Regions) {
     loop {
         let mut connections = JoinSet::new();
         let Some(target) = send_in_region(&shared, &regions, &mut connections).await else { return };
-        // After this, no connection to the previous region takes requests from the core.
+        // Close the connections to the previous region first, so that they take no more requests from the core.
         connections.shutdown().await;
         regions.switch_to(target);
         shared.fail_over(&regions, target);
@@ -288,7 +288,7 @@ async fn sleep_until_deadline(at: Option<Instant>) {
     }
 }
 
-/// Applies `first` and all other responses that have already arrived.
+/// Applies `first_response` and all other responses that have already arrived.
 fn apply_responses(
     shared: &Shared,
     first: Option<Result<PublishBatchesResponse, Status>>,
@@ -376,7 +376,7 @@ impl Shared {
         }
         self.settle(now);
         self.region.send_replace(client.clone());
-        // Callers that wait for the partition count get it from the new region.
+        // Refresh the partition count from the new region, because callers may be waiting for it.
         self.refresh_needed.notify_one();
     }
 

@@ -18,9 +18,10 @@ use crate::client::NodeIndex;
 pub(super) struct ConnectionWaker {
     task: Notify,
     outgoing: AtomicWaker,
-    /// Set once the outgoing half has started. Until then, the task takes the first request.
+    /// Set once the request body has started to pull requests. Until then, the connection's task takes the first
+    /// request.
     is_streaming: AtomicBool,
-    /// Set if the task's timer fires early enough to cover a request that is sent now.
+    /// Set if the connection task's timer fires soon enough to detect a slow response to a request that is sent now.
     timer_armed: AtomicBool,
     ended: AtomicBool,
 }
@@ -50,7 +51,7 @@ impl ConnectionWaker {
         self.is_streaming.load(Ordering::SeqCst)
     }
 
-    /// Records whether the task's timer covers a request that is sent now.
+    /// Records whether the connection task's timer fires soon enough to detect a slow response to a new request.
     pub(super) fn set_timer_armed(&self, armed: bool) {
         self.timer_armed.store(armed, Ordering::SeqCst);
     }

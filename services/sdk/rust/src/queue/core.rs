@@ -12,7 +12,8 @@ use meridian_wire::v1::{GiveBack, Settlement};
 
 /// The maximum number of events or settlements in one call.
 const MAX_EVENTS_PER_CALL: usize = 1000;
-/// The shortest allowed lease extension. A one-second lease has slightly less than that left when it arrives.
+/// The shortest lease extension that a queue accepts. The lower bound is needed because a one-second lease arrives with
+/// slightly less time left.
 const MIN_LEASE: Duration = Duration::from_secs(1);
 const MAX_LEASE: Duration = Duration::from_secs(12 * 3600);
 /// The delay before retrying a call that failed on every node.
@@ -24,7 +25,7 @@ const FOREVER: Duration = Duration::from_secs(100 * 365 * 86_400);
 /// The sleep time when no deadline is pending.
 const IDLE_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// The limits that a worker observes.
+/// A worker's limits on concurrency, prefetching and handler time.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct WorkerLimits {
     /// The maximum number of concurrent handlers.
@@ -93,7 +94,7 @@ pub(super) enum Effect<E> {
 
 #[derive(Debug)]
 struct ActiveLease<E> {
-    /// `None` while the event's handler is running.
+    /// The event that waits for a handler, or `None` once its handler is running.
     event: Option<E>,
     lease: Bytes,
     duration: Duration,
@@ -307,7 +308,8 @@ impl<E> Core<E> {
 
     fn on_settled(&mut self, lost: &[bool], effects: &mut Vec<Effect<E>>) {
         for (pending, is_lost) in std::mem::take(&mut self.in_flight_settlements).into_iter().zip(lost) {
-            // Only extensions have an entry. Other settlements concern events that were already released.
+            // Only lease extensions are still in `leases`, because other settlements release their event when they are
+            // queued.
             let Some(active) = self.leases.get_mut(&pending.job_id) else { continue };
             if !is_lost {
                 (active.expires_at, active.is_extending) = (self.settle_sent_at + active.duration, false);
@@ -324,7 +326,7 @@ impl<E> Core<E> {
         self.next_settle_at = now + RETRY_BACKOFF;
         for pending in std::mem::take(&mut self.in_flight_settlements).into_iter().rev() {
             if let Some(active) = self.leases.get_mut(&pending.job_id) {
-                // This was an extension, which `extend_leases` will request again.
+                // The failed settlement was a lease extension, so let `extend_leases` request it again.
                 active.is_extending = false;
             } else if now < pending.lease_until && !is_extension(&pending) {
                 self.queued_settlements.push_front(pending);
@@ -338,7 +340,7 @@ fn is_extension(pending: &PendingSettlement) -> bool {
 }
 
 impl<E> ActiveLease<E> {
-    /// Returns when to extend the lease. Half of its duration is left for retries.
+    /// Returns when to extend the lease: halfway through, which leaves time for retries.
     fn extend_at(&self) -> Instant {
         self.expires_at - self.duration / 2
     }

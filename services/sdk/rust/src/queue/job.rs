@@ -39,7 +39,7 @@ impl Job {
     ///
     /// You do not need to extend the lease: the worker renews it while the handler runs.
     pub fn extend(&self, time: Duration) {
-        // If the worker is gone, nothing waits for this handler any more.
+        // Ignore a send error, because nothing waits for this handler once the worker has stopped.
         let _ = self.extensions.send((self.job_id, time));
     }
 
@@ -60,7 +60,7 @@ impl Deref for Job {
 /// A handler's error, which determines whether the event is retried or dead-lettered.
 ///
 /// The `?` operator converts any error that implements [`Display`] into a `JobError` that retries the event.
-// Must not implement `Display`, which would conflict with the blanket `From` implementation.
+// `JobError` must not implement `Display`, because that would conflict with the blanket `From` implementation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JobError {
     reason: String,

@@ -28,7 +28,7 @@ use crate::{ConsumedEvent, Header, SdkError, Stopper};
 /// How long a receive call waits for the first event.
 const MAX_RECEIVE_WAIT: Duration = Duration::from_secs(20);
 
-/// Error reasons that mean that the queue is missing, possibly only temporarily.
+/// Error reasons that indicate a missing queue, which may be recreated soon.
 const QUEUE_MISSING_REASONS: [Reason; 3] =
     [Reason::StreamNotFound, Reason::StreamRecreated, Reason::GroupNotFound];
 /// How long a worker waits for a missing queue to reappear.
@@ -160,7 +160,8 @@ impl QueueWorker {
                     Err(error) => {
                         let is_missing = matches!(&error, SdkError::Refused(error) if QUEUE_MISSING_REASONS.contains(&error.reason));
                         missing_since = missing_since.filter(|_| is_missing).or_else(|| is_missing.then(now));
-                        // A deleted stream may be recreated soon, and a receive call then recreates the queue.
+                        // Keep trying for a while, because a deleted stream may be recreated soon and the next receive
+                        // call then recreates the queue.
                         let may_be_recreated = missing_since.is_some_and(|since| now().saturating_duration_since(since) < QUEUE_MISSING_TIMEOUT);
                         let is_transient =
                             has_received && (may_be_recreated || matches!(error, SdkError::Unreachable { .. }));
@@ -286,7 +287,7 @@ struct QueueRpc {
 impl QueueRpc {
     async fn receive(self: Arc<Self>, max_events: usize) -> Result<Vec<LeasedEvent<EventAttempt>>, SdkError> {
         let options = self.client.options();
-        // Limit the wait, because the client also times out calls that are only waiting for events.
+        // Limit the wait for events, because the client's retry timeout also applies to a call that is only waiting.
         let max_wait = MAX_RECEIVE_WAIT.min(options.retry_for / 2);
         let is_retry = AtomicBool::new(false);
         let send = |(node, channel): (NodeIndex, Channel)| {
@@ -347,7 +348,7 @@ impl QueueRpc {
             .zip(&lost)
             .filter(|(settlement, lost)| **lost && is_done(settlement))
             .count();
-        // After a retry, the interrupted attempt may already have settled these leases.
+        // Do not warn if the call was retried, because the interrupted attempt may already have settled these leases.
         if late > 0 && !response.retried {
             tracing::warn!(
                 queue = self.queue,

@@ -12,9 +12,9 @@ use serde::{Deserialize, Serialize};
 use super::credentials::CredentialFiles;
 use super::error::SettingsError;
 
-/// The top-level keys of the file.
+/// The top-level TOML keys of `contexts.toml`.
 const TOP_LEVEL_KEYS: [&str; 2] = ["contexts", "current"];
-/// The keys of a context.
+/// The TOML keys that a context's table may contain.
 pub const CONTEXT_KEYS: [&str; 8] =
     ["cluster", "endpoints", "region", "tenant", "tls_ca", "tls_cert", "tls_key", "api_key_file"];
 
@@ -217,7 +217,7 @@ pub fn parse(text: &str) -> Result<Contexts, String> {
     toml::from_str(text).map_err(|error| error.to_string())
 }
 
-/// Rejects unknown keys, since a misspelt key would otherwise be ignored silently.
+/// Rejects unknown TOML keys, because a misspelt one would otherwise be ignored silently.
 fn check_keys(location: &str, table: &toml::Table, valid_keys: &[&str]) -> Result<(), String> {
     let Some(unknown) = table.keys().find(|key| !valid_keys.contains(&key.as_str())) else { return Ok(()) };
     let suggestion = did_you_mean(unknown, valid_keys.iter().copied());

@@ -105,7 +105,7 @@ pub struct Resolved {
     pub left_out: Option<ContextName>,
 }
 
-/// A reference to a cluster, before its file is read.
+/// The cluster as the user specified it: the path of a `cluster.json` that is not read yet, or node endpoints.
 enum ClusterSource {
     Cluster(PathBuf),
     Nodes(Vec<String>),
@@ -186,7 +186,7 @@ impl Resolved {
         Ok(settings)
     }
 
-    /// Rejects settings that would have no effect.
+    /// Rejects TLS files with a plaintext endpoint, a region together with endpoints, and an unknown region.
     fn check(&self, options: &Settings) -> Result<(), SettingsError> {
         match &self.whom {
             Destination::Nodes(nodes) if options.credentials.requires_tls() => {
@@ -296,7 +296,7 @@ mod tests {
         CredentialFiles { api_key_file: Some(file.into()), ..CredentialFiles::default() }
     }
 
-    /// Returns two contexts, of which `one` is current.
+    /// Returns two contexts named `one` and `other`. The first is the current context.
     fn contexts() -> Contexts {
         let mut contexts = Contexts::default();
         for name in ["one", "other"] {

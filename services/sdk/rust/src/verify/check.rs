@@ -24,7 +24,7 @@ pub struct Progress {
     pub bytes: u64,
 }
 
-/// How often a lane is reread because retention trimmed it, before it counts as damaged.
+/// How many times a lane that retention trimmed during the read is reread before it counts as damaged.
 const MAX_RETENTION_RETRIES: usize = 3;
 
 /// A lane and its offset range in each region. An entry is `None` if the region could not be queried.
@@ -54,8 +54,8 @@ impl LaneExtents {
         LaneRange { lane: self.lane, start, end }
     }
 
-    /// Returns the part before the common range, limited to the regions that still store some of it. `None` unless at
-    /// least two do.
+    /// Returns the part of the lane before the range that all regions store, or `None` unless at least two regions
+    /// still store some of that part.
     fn earlier_range(&self) -> Option<Self> {
         let until = self.common_range().start;
         let clipped = |extent: &Option<Extent>| {
@@ -170,8 +170,8 @@ fn collect_lanes(responses: &[Result<Vec<LaneExtent>, ReadError>]) -> Vec<LaneEx
     lanes.into_values().collect()
 }
 
-/// Queries the regions that appear to be behind once more. Regions respond at different times while events arrive, so
-/// even the origin may seem to lack some. The comparison stops at the highest end offset of the first query.
+/// Queries apparently lagging regions again, because regions respond at different times while events arrive, so even
+/// the origin may seem behind. End offsets are capped at the highest one from the first query.
 async fn refresh_lagging_regions<C: Copies>(mirrors: &[C], extents: &mut [LaneExtents]) {
     let is_behind = |region: usize| {
         extents
@@ -193,8 +193,8 @@ async fn refresh_lagging_regions<C: Copies>(mirrors: &[C], extents: &mut [LaneEx
     }
 }
 
-/// Rereads lanes that retention trimmed during the read, which looks like damage, from their new start. Returns whether
-/// there were any.
+/// Rereads lanes from their new start if retention trimmed them during the read, because trimming looks like damage.
+/// Returns whether any lane was reread.
 async fn reread_trimmed_lanes<C: Copies>(
     mirrors: &[C],
     extents: &mut [LaneExtents],
@@ -355,9 +355,8 @@ fn classify_digest(range: &LaneRange, digest: Result<RangeDigest, ReadError>) ->
     match digest {
         Ok(digest) => match digest.damaged {
             Some((at, damage)) => ReadResult::Damaged { at: Some(at), damage, digest: Some(digest.blake3) },
-            // A region must have an event at every offset that it reported. It may return more if its last frame
-            // extends past the end of the shortest mirror. The framing then differs, which counts as a difference and
-            // not as damage.
+            // Fewer events than the region reported means damage. More events only mean that its last frame extends
+            // past the end of the shortest mirror, which counts as a difference.
             None if digest.events < end.0 - start.0 => ReadResult::Damaged {
                 at: None,
                 damage: format!(

@@ -38,7 +38,7 @@ fn lane(region: u16, partition: u32) -> Lane {
     Lane { stream: StreamId(1), partition: Partition(partition), origin: Origin::first(RegionId(region)) }
 }
 
-/// `frames` frames of three events each.
+/// Returns `frames` frames of three events each.
 fn frames(frames: u64) -> Vec<Frame> {
     (0..frames).map(|frame| (frame * 3, 3, frame as u8)).collect()
 }
@@ -235,7 +235,8 @@ fn mirror_with_missing_events_is_damaged() {
 
 #[test]
 fn different_framing_is_a_difference_not_damage() {
-    // Identical up to offset 60, then frames of seven events, one of which straddles the other regions' end offset.
+    // The lanes are identical up to offset 60. After that, `us` has frames of seven events, one of which straddles the
+    // other regions' end offset.
     let mut us = region("us");
     us.lanes[0].2.truncate(20);
     us.lanes[0].2.extend((0..20).map(|frame| (60 + frame * 7, 7, 99)));

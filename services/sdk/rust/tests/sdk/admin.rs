@@ -66,7 +66,7 @@ async fn dials_target_node_directly_without_forwarding() {
     for id in 1..=3 {
         assert_eq!(admin.at([NodeId(id)]).topology().await.unwrap().node, id);
     }
-    // Node 3's address now leads to node 1, which must not be mistaken for it.
+    // Advertise node 1's address for node 3. The client must notice that it has reached the wrong node.
     let wrong_endpoint = nodes[0].endpoint();
     nodes[0].control.lock().placement.endpoints.insert(3, wrong_endpoint);
     let impatient = ClientOptions { retry_for: Duration::from_millis(200), ..ClientOptions::default() };

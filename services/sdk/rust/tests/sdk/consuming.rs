@@ -115,13 +115,14 @@ async fn filters_partitions_when_node_sends_all() {
     let mut expected = fill(&server, 60, 0);
     expected.retain(|(partition, _), _| *partition == 1);
     let client = client(&[server.endpoint()]);
-    // The credit is so small that the consumer must also return it for filtered batches.
+    // The flow control credit is so small that the consumer stalls unless it also returns credit for batches that it
+    // filters out.
     let consumer = client.consumer("s", options(StartFrom::Start, 4_000)).unwrap();
     let mut consumer = consumer.only_partitions([Partition(1)]);
     assert_eq!(read(&mut consumer).await, expected);
 }
 
-/// Stores batches with unordered timestamps. Returns each lane's events at or after `time`.
+/// Stores batches with unordered timestamps. Returns each lane's events at or after `not_before_ms`.
 fn fill_out_of_order(server: &FakeServer, seed: u64, from: u64, time: u64) -> BTreeMap<(u32, u16), Vec<u64>> {
     let mut rng = StdRng::seed_from_u64(seed ^ from);
     let mut lanes: BTreeMap<(u32, u16), Vec<u64>> = BTreeMap::new();
@@ -260,7 +261,8 @@ async fn resumes_from_saved_cursor() {
     assert_eq!(received, expected);
 }
 
-/// Nodes of the first release do not support reading deleted streams.
+/// A node of the first release cannot read deleted streams, so it serves the live stream of that name, which the client
+/// must reject.
 #[tokio::test]
 async fn does_not_mistake_same_named_stream_for_deleted_one() {
     let server = FakeServer::start(1, PARTITIONS);

@@ -25,8 +25,8 @@ fn fill(server: &FakeServer, partition: u32, batches: u16) {
     server.notify();
 }
 
-/// Starts a region with `batches` batches in each of three partitions, and assigns the given (partition, epoch) pairs
-/// to the member.
+/// Starts a region with `batches` batches in each of three partitions, and assigns the given partitions to the group
+/// member.
 fn region(batches: u16, assigned: &[u32]) -> FakeServer {
     let server = FakeServer::start(1, 3);
     (0..3).for_each(|partition| fill(&server, partition, batches));

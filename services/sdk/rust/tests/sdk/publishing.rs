@@ -67,8 +67,8 @@ async fn publishes_with_every_codec() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cut_connections_cause_no_loss_or_duplicates() {
     let (mut cuts, mut duplicates) = (0, 0);
-    // How often a response is cut off depends on the machine, so run at least 12 seeds and continue until there were
-    // enough.
+    // Run at least 12 seeds, and continue until enough connections were cut and batches duplicated, because both
+    // counts depend on the machine.
     for seed in 0..60 {
         if seed >= 12 && cuts > 30 && duplicates > 5 {
             break;

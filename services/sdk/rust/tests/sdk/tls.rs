@@ -196,11 +196,11 @@ async fn running_client_reloads_ca() {
     let client = client(&[proxy.endpoint()]).with_tls(&TlsOptions::default().with_ca(&ca.file)).unwrap();
     client.admin().list_streams().await.unwrap();
 
-    // This overwrites the old certificate files.
+    // Issue a server certificate from the new CA, overwriting the old certificate files.
     next.server("127.0.0.1");
     assert!(proxy.tls.refresh().unwrap());
     std::fs::copy(&next.file, &ca.file).unwrap();
-    // A consumer opens a new connection.
+    // Use a consumer, because it opens a new connection and so needs the reloaded CA.
     let mut consumer = client.consumer("s", ConsumerOptions::default()).unwrap();
     assert!(matches!(consumer.next().await, Ok(Item::Mark(_))));
 }

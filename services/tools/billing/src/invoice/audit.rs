@@ -148,8 +148,8 @@ pub async fn explain(Explain { invoice_selector, line, limit, after, options }: 
         admin.line_frames(request).await.map_err(to_failure)?
     } else {
         check_usage_access(&client).await?;
-        // Only the complete ledger shows which organisation a frame belongs to. Read the stream twice instead of
-        // keeping all frames in memory.
+        // Read the usage stream twice, because only the complete ledger shows which organisation a frame belongs to,
+        // and keeping all frames would take too much memory.
         let ledger = load_ledger(&client, &invoice, &mut |_| {}).await?;
         let mut explanation =
             LineExplainer::new(&ledger, &invoice, &request).map_err(|error| to_failure(error.into()))?;

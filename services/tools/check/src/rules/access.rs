@@ -9,7 +9,7 @@ use meridian_terminal::{human, timestamp};
 use super::super::facts::{ClusterFacts, NodeFacts};
 use super::super::finding::{Check, Finding, Verdict};
 
-/// Remaining certificate lifetime below which the check warns. Matches the alert rule.
+/// Remaining certificate lifetime below which the check warns. Matches the Prometheus alert for certificate expiry.
 const EXPIRY_WARNING: Duration = Duration::from_secs(7 * 24 * 3600);
 const EXPIRY_PROBLEM: Duration = Duration::from_secs(24 * 3600);
 
@@ -18,7 +18,7 @@ pub fn check_certificates(facts: &ClusterFacts) -> Vec<Finding> {
         let condition = node.condition()?;
         // Use the node's own clock, since the node validates certificates against it.
         let now = condition.answered_at_ms;
-        // An expired certificate is refused too, and has its own finding.
+        // Nodes also reject expired certificates. Exclude those here, because `check_expiry` reports them.
         let is_rejected = |certificate: &&CertificateEnd| {
             !certificate.refusal.is_empty() && certificate.expires_at_ms > now
         };

@@ -7,9 +7,10 @@ use meridian_terminal::human;
 use super::super::facts::{ClockReading, ClusterFacts, NodeFacts};
 use super::super::finding::{Check, Finding, threshold_verdict};
 
-/// Skew at which the check warns. Event timestamps and ages are wrong by this much.
+/// Clock skew at which the check warns, because event timestamps and ages are wrong by the same amount.
 const SKEW_WARNING: Duration = Duration::from_secs(1);
-/// Skew that also affects when certificates and API keys become valid and expire.
+/// Clock skew at which the check reports a problem, because it affects when certificates and API keys become valid and
+/// expire.
 const SKEW_PROBLEM: Duration = Duration::from_secs(60);
 
 pub fn check(facts: &ClusterFacts) -> Vec<Finding> {

@@ -7,7 +7,7 @@ use meridian_terminal::human;
 use super::super::facts::{ClusterFacts, NodeFacts};
 use super::super::finding::{Check, Finding, Verdict, threshold_verdict};
 
-/// The p99 sync latency at which the check warns. Every publish waits for a sync.
+/// The p99 fsync latency at which the check warns. It is low because every publish waits for an fsync.
 const SYNC_WARNING: Duration = Duration::from_millis(10);
 const SYNC_PROBLEM: Duration = Duration::from_millis(100);
 /// Disk usage at which the check warns.

@@ -80,7 +80,8 @@ impl LinkLoad {
         let peak_rate = samples.flatten().map(|rate| rate.bytes).fold(0.0, f64::max);
         let round_trip = Duration::from_micros(link.link.as_ref()?.round_trip_us?);
         let nodes = facts.nodes_in_service(&link.region).filter_map(|node| node.settings());
-        // Each node has its own connection for the shards it leads. With packet loss, half of the credit is in flight.
+        // Sum over the nodes, because each has its own connection for the shards it leads. Count half of each
+        // flow-control credit, because only that much is in flight under packet loss.
         let credit: f64 = nodes.map(|settings| settings.limits.link_credit_bytes.0 as f64 / 2.0).sum();
         let capacity = credit / round_trip.max(Duration::from_micros(1)).as_secs_f64();
         (credit > 0.0).then_some(Self { peak_rate, capacity, round_trip })

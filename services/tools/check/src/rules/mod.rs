@@ -39,7 +39,7 @@ pub fn evaluate(facts: &ClusterFacts, skip: &[Check]) -> Vec<Finding> {
     };
     let mut findings = run_checks(&health_checks);
     if is_dev_cluster(facts) && !skip.contains(&Check::Development) {
-        // All other readiness findings would only be consequences of this one.
+        // Skip the readiness checks, because their findings would all follow from this being a development cluster.
         findings.insert(0, dev_cluster_finding());
     } else {
         findings.extend(run_checks(&readiness_checks));

@@ -36,7 +36,7 @@ fn check_node(node: &NodeFacts) -> Option<Finding> {
             "Upgrade the node so that it can be checked",
             "docs/operate/upgrading.md#upgrading",
         ),
-        // Only the node itself knows that it is cut off.
+        // Use the node's own report, because only the node knows that it cannot reach a cluster leader.
         Result::Ok(report) if report.response.node.as_ref().is_some_and(|info| info.cut_off) => (
             Problem,
             "running, but cannot reach a cluster leader".to_owned(),

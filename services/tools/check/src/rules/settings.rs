@@ -32,7 +32,7 @@ pub fn check_versions(facts: &ClusterFacts) -> Vec<Finding> {
     findings
 }
 
-/// Reports the nodes that hold the cluster at a lower feature level than the others support.
+/// Reports outdated nodes that stop the cluster from moving to a higher feature level.
 fn check_feature_level(facts: &ClusterFacts) -> Option<Finding> {
     let levels =
         || facts.nodes.iter().filter_map(|node| Some((node.info.id, node.condition()?.max_feature_level)));

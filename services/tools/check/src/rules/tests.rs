@@ -124,7 +124,7 @@ fn healthy_cluster() -> ClusterFacts {
 
 /// A finding as (check, verdict, node or region, message).
 type Actual = (Check, Verdict, String, String);
-/// Like `Actual`, but with a substring of the message.
+/// An expected finding as (check, verdict, node or region, substring of the message).
 type Expected = (Check, Verdict, &'static str, &'static str);
 /// A change to a healthy cluster, and all findings that it must produce.
 type Case = (fn(&mut ClusterFacts), &'static [Expected]);

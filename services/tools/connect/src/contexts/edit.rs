@@ -6,7 +6,7 @@ use toml_edit::{DocumentMut, Item, Table, TableLike, TomlError, Value};
 const CURRENT: &str = "current";
 const CONTEXTS: &str = "contexts";
 
-/// Applies the differences between `before` and `after` to `text`.
+/// Applies the differences between `old_contexts` and `new_contexts` to `text`.
 ///
 /// # Errors
 /// Fails if `text` is not valid TOML.
@@ -44,7 +44,8 @@ fn contexts_table(file: &mut DocumentMut) -> Option<&mut dyn TableLike> {
 }
 
 fn write_context(file: &mut DocumentMut, name: &str, context: &Context) -> Result<(), TomlError> {
-    // A context is always representable in TOML. The caller would detect a failure when it parses the result.
+    // A context is always representable in TOML. If conversion failed anyway, the caller would notice when it parses
+    // the edited text.
     let fields = toml::Table::try_from(context).unwrap_or_default();
     let Some(contexts) = contexts_table(file) else { return Ok(()) };
     if contexts.get(name).is_none_or(|existing| !existing.is_table_like()) {
@@ -60,7 +61,7 @@ fn write_context(file: &mut DocumentMut, name: &str, context: &Context) -> Resul
     Ok(())
 }
 
-/// Sets a key unless it already has that value, and preserves the surrounding comments and whitespace.
+/// Sets a TOML key unless it already has that value, and preserves the surrounding comments and whitespace.
 fn set_value(table: &mut dyn TableLike, key: &str, mut value: Value) {
     let normalise = |value: &Value| format!("x = {value}").parse::<toml::Table>().ok();
     value.decor_mut().clear();
@@ -78,7 +79,7 @@ fn rename(file: &mut DocumentMut, name: &str, new_name: &str) {
     if let Some(contexts) = contexts_table(file)
         && let Some(context) = contexts.remove(name)
     {
-        // The table retains its position in the file.
+        // The renamed table keeps its position in the file.
         contexts.insert(new_name, context);
     }
 }
@@ -99,8 +100,8 @@ fn remove_current(file: &mut DocumentMut) {
     }
 }
 
-/// Preserves the comments above a removed item that a blank line separates from it. They move above the next table, or
-/// to the end of the file.
+/// Keeps comments that stood above a removed item but were separated from it by a blank line. They move above the next
+/// table, or to the end of the file.
 fn keep_detached_comments(file: &mut DocumentMut, prefix: &str, position: isize) {
     let Some((detached, _)) = prefix.rsplit_once("\n\n").filter(|(detached, _)| !detached.trim().is_empty())
     else {

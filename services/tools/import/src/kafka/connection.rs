@@ -23,10 +23,10 @@ use super::scram::{self, Scram};
 use crate::ImportError;
 use crate::settings::{Address, KafkaSettings, SaslCredentials, SaslMechanism};
 
-/// The timeout for each step up to the first response.
+/// Timeout for each of the TCP connect, the TLS handshake and the first request.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// The size limit of the first response. Later ones are limited by `MAX_RESPONSE_BYTES`.
+/// Size limit of a connection's first response, which may come from a server that is not Kafka.
 const MAX_FIRST_RESPONSE_BYTES: usize = 64 * 1024;
 const MAX_RESPONSE_BYTES: usize = 1024 * 1024 * 1024;
 
@@ -107,7 +107,8 @@ impl Connection {
         }
         let mut response = vec![0; length as usize];
         self.stream.read_exact(&mut response).await?;
-        // The decoder preallocates as many entries as a list claims, and the peer may not be Kafka.
+        // Reject an implausible list length before decoding, because the decoder preallocates that many entries and
+        // the peer may not be Kafka.
         if is_first && response.get(6..8) != Some(&[0, 0]) {
             return Err(invalid_response("invalid ApiVersions response"));
         }
@@ -223,7 +224,8 @@ async fn dial(address: &Address, settings: &KafkaSettings) -> Result<MaybeTlsStr
         Ok(Err(TlsError::PlaintextResponse)) => {
             Err(ImportError::Input(format!("{address} does not use TLS: {plaintext_hint}")))
         }
-        // This also happens if a plaintext broker reads the handshake as a request, or if the broker is stopping.
+        // Treat these errors as transient, because a stopping broker causes them, as does a plaintext broker that
+        // reads the handshake as a request.
         Err(_) | Ok(Err(TlsError::ConnectionClosed | TlsError::Other(_))) => {
             Err(ImportError::Unreachable(format!(
                 "the TLS handshake with {address} failed; if the broker does not use TLS, {plaintext_hint}"

@@ -19,7 +19,8 @@ const SHARE_PROTOCOL: &str = "share";
 pub(crate) struct Group {
     pub name: String,
     pub is_share: bool,
-    /// Read before the positions, so that the positions of a group without members are final.
+    /// Whether the group has members. Read before `positions`, so that the positions of a group without members are
+    /// final.
     pub has_members: bool,
     pub positions: BTreeMap<TopicPartition, CommittedOffset>,
 }

@@ -20,10 +20,10 @@ use crate::offset_map::KafkaOffset;
 const READ_COMMITTED: i8 = 1;
 /// How long a broker waits for records before it returns an empty fetch.
 const FETCH_MAX_WAIT_MS: i32 = 300;
-/// The size limit of a fetch response. A batch over this or the partition limit is still returned if it comes first.
+/// Size limit of a fetch response. Kafka still returns a larger batch if it is the first in the response.
 const FETCH_MAX_BYTES: i32 = 16 * 1024 * 1024;
 const PARTITION_MAX_BYTES: i32 = 4 * 1024 * 1024;
-/// From this version on, a fetch names topics by id, so it never reads a recreated topic.
+/// The first Fetch API version that names topics by id, and therefore never reads a recreated topic.
 const FETCH_TOPIC_ID_VERSION: i16 = 13;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -27,7 +27,7 @@ pub(crate) struct KafkaClient {
     settings: KafkaSettings,
     /// The broker addresses from the last metadata response.
     brokers: Mutex<BTreeMap<BrokerId, Address>>,
-    /// The address that last responded to `call_any`.
+    /// The broker address that last responded to `call_any_broker`.
     last_responder: Mutex<Option<Address>>,
     idle: Mutex<HashMap<Address, Vec<Connection>>>,
 }
@@ -106,7 +106,7 @@ impl KafkaClient {
                 // Retry on a new connection, because brokers close those that are idle or whose authentication has
                 // expired.
                 Err(_) if !is_new => {}
-                // Brokers close unauthenticated connections without an error message.
+                // Suggest authentication, because brokers close unauthenticated connections without an error message.
                 Err(error) if self.settings.credentials.is_none() && self.last_responder.lock().is_none() => {
                     return Err(ImportError::Unreachable(format!(
                         "{error}; if the broker requires authentication, set security.protocol=SASL_… in \

@@ -8,8 +8,8 @@ use base64::engine::general_purpose::STANDARD;
 
 use crate::settings::{SaslCredentials, SaslMechanism};
 
-/// The accepted iteration counts, from Kafka's minimum to far above its maximum. Fewer would make the password cheap to
-/// crack, and more would take minutes.
+/// The accepted PBKDF2 iteration counts, from Kafka's minimum to far above its maximum. Fewer would make the password
+/// cheap to crack, and more would take minutes.
 const ITERATIONS: std::ops::RangeInclusive<u32> = 4096..=1_000_000;
 
 /// The state of one SCRAM exchange.

@@ -1,4 +1,4 @@
-//! `meridian api-key`.
+//! Implements `meridian api-key`, which creates, lists and revokes API keys.
 
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -23,7 +23,7 @@ pub enum Command {
     Revoke(DeleteArgs<Revoke>),
 }
 
-/// `api-key create`.
+/// Arguments for `api-key create`.
 #[derive(Debug, Args)]
 pub struct Create {
     /// Principal that the key authenticates: user:NAME@example.com, or service:NAME for an existing service account.
@@ -38,7 +38,7 @@ pub struct Create {
     connection: ConnectionArgs,
 }
 
-/// `api-key revoke`.
+/// Arguments for `api-key revoke`.
 #[derive(Debug, Args)]
 pub struct Revoke {
     /// Key ID from `api-key list`. The full key is also accepted, for example if it has leaked.
@@ -54,7 +54,7 @@ fn parse_lifetime(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Parses a key id, or extracts it from a full key so that the secret is never sent.
+/// Parses an API key ID, or extracts it from a full API key so that the secret is never sent.
 fn parse_key_id(text: &str) -> Result<KeyId, Failure> {
     let id = text.parse::<ApiKey>().map_or_else(|_| text.parse::<KeyId>(), |key| Ok(key.id()));
     id.map_err(|error| Failure::input(error.to_string()))
@@ -84,7 +84,7 @@ async fn create(args: Create) -> Outcome {
             path.display()
         )));
     }
-    // Create the file first, so that no key is issued that cannot be saved.
+    // Create the file before the API key, so that a key is never issued without a place to save it.
     let file = args.file.as_deref().map(private_file::create).transpose()?;
     let created = admin.create_api_key(&args.principal, expires_at_ms).await;
     let created = created.inspect_err(|_| {

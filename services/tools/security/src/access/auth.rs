@@ -27,7 +27,7 @@ pub enum Command {
     NewOwner(NewOwner),
 }
 
-/// `auth whoami`.
+/// Arguments for `auth whoami`.
 #[derive(Debug, Args)]
 pub struct WhoAmI {
     /// Print JSON.
@@ -37,7 +37,7 @@ pub struct WhoAmI {
     connection: ConnectionArgs,
 }
 
-/// `auth can`.
+/// Arguments for `auth can`.
 #[derive(Debug, Args)]
 pub struct Can {
     #[arg(help = format!("Permission to check: {}", human::one_of(Permission::ALL.iter().map(|one| one.as_str()))))]
@@ -51,7 +51,7 @@ pub struct Can {
     connection: ConnectionArgs,
 }
 
-/// `auth new-owner`.
+/// Arguments for `auth new-owner`.
 #[derive(Debug, Args)]
 pub struct NewOwner {
     /// Configuration file of a founder, one of the nodes that bootstrapped the cluster.

@@ -1,4 +1,4 @@
-//! `meridian grant`.
+//! Implements `meridian grant`, which assigns roles on resources to principals.
 
 use clap::{Args, Subcommand};
 use meridian_access::Role;
@@ -21,7 +21,7 @@ pub enum Command {
     Delete(DeleteArgs<Grant>),
 }
 
-/// One grant.
+/// Arguments that identify one grant, for `grant create` and `grant delete`.
 #[derive(Debug, Args)]
 pub struct Grant {
     /// Principal: user:NAME@example.com or service:NAME.

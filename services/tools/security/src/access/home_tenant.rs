@@ -19,7 +19,7 @@ pub enum Command {
     List(List),
 }
 
-/// `tenant home set`.
+/// Arguments for `tenant home set`.
 #[derive(Debug, Args)]
 pub struct Set {
     /// Principal: service:NAME or user:NAME.
@@ -31,7 +31,7 @@ pub struct Set {
     connection: ConnectionArgs,
 }
 
-/// `tenant home clear`.
+/// Arguments for `tenant home clear`.
 #[derive(Debug, Args)]
 pub struct Clear {
     /// Principal: service:NAME or user:NAME.

@@ -60,8 +60,8 @@ impl ConnectionArgs {
     }
 }
 
-/// Rejects likely typos of `cluster`. A stream need not exist yet, so the typo would silently be taken as a stream
-/// name.
+/// Prefixes a resource name with `tenant`. Rejects likely typos of `cluster`, because a stream need not exist yet and
+/// the typo would silently be taken as a stream name.
 fn qualify_resource(tenant: &TenantName, text: &str) -> Result<String, Failure> {
     if text == CLUSTER_RESOURCE || text.contains('/') {
         return Ok(text.to_owned());

@@ -1,4 +1,4 @@
-//! `meridian service-account`.
+//! Implements `meridian service-account`, which creates, lists and deletes service accounts.
 
 use clap::{Args, Subcommand};
 use meridian_terminal::exit::{Exit, Outcome};
@@ -18,7 +18,7 @@ pub enum Command {
     Delete(DeleteArgs<Delete>),
 }
 
-/// `service-account create`.
+/// Arguments for `service-account create`.
 #[derive(Debug, Args)]
 pub struct Create {
     /// Name of the service account: NAME or service:NAME.
@@ -30,7 +30,7 @@ pub struct Create {
     connection: ConnectionArgs,
 }
 
-/// `service-account delete`.
+/// Arguments for `service-account delete`.
 #[derive(Debug, Args)]
 pub struct Delete {
     /// Name of the service account: NAME or service:NAME.

@@ -1,4 +1,4 @@
-//! `meridian tenant`.
+//! Implements `meridian tenant`, which creates, lists and deletes tenants.
 
 use clap::{Args, Subcommand};
 use meridian_terminal::exit::{Exit, Outcome};
@@ -22,7 +22,7 @@ pub enum Command {
     Home(home_tenant::Command),
 }
 
-/// One tenant.
+/// Arguments that name one tenant, for `tenant create` and `tenant delete`.
 #[derive(Debug, Args)]
 pub struct TenantArgs {
     /// Name of the tenant.
@@ -43,8 +43,8 @@ pub async fn run(command: Command) -> Outcome {
         }
         Command::Delete(DeleteArgs { inner: TenantArgs { name, connection }, ignore_not_found }) => {
             let admin = connection.admin()?;
-            // Only needed for the notice below, so ignore errors: the caller may lack access, and older nodes have no
-            // organisations.
+            // The organisations are needed only for a billing notice, so ignore errors: the caller may lack access,
+            // and older nodes have no organisations.
             let organisations = admin.list_organisations().await.unwrap_or_default();
             let owner = organisations.iter().find(|row| row.tenants.iter().any(|tenant| tenant.name == name));
             let deleted = admin.delete_tenant(&name).await?;

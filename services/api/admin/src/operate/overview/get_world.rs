@@ -51,7 +51,8 @@ pub(crate) async fn cluster_overview(
     })
 }
 
-/// Queries a region if its report is due, and waits for the result. The query continues if the caller is cancelled.
+/// Queries a region if its cached status report is stale, and waits for the result. The query continues if the caller
+/// is cancelled.
 async fn refresh_region(admin: &Admin, region: RegionId) {
     if let Some(query) = admin.reads().overview_state().begin_query(region) {
         let admin = admin.with_gateway(admin.gateway().as_node());

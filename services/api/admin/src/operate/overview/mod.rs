@@ -1,6 +1,6 @@
 //! Implements GetWorld and GetNode, through which one node reports on all regions.
 //!
-//! This module only gathers the regions' status reports. The top-level `world` module evaluates them.
+//! This module only gathers the regions' status reports. The `meridian_overview` crate evaluates them.
 
 pub(crate) mod get_node;
 pub(crate) mod get_world;

@@ -19,12 +19,12 @@ use meridian_overview::StatusQuery;
 
 /// Timeout for a region's report.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(2_500);
-/// Delay before the next node is queried in parallel.
+/// How long to wait for a node's report before also querying the region's next node.
 const HEDGE_DELAY: Duration = Duration::from_millis(700);
 
 /// The reason why a node returned no report.
 pub(super) enum QueryError {
-    /// The node runs version 0.1.0.
+    /// The node runs version 0.1.0, which cannot report for its region.
     Unsupported,
     /// The node is unreachable or rejected the request.
     Failed(String),
@@ -95,7 +95,7 @@ pub(super) async fn query_node(
     match WorldServiceClient::new(channel).tell_region(request).await {
         Ok(response) => Ok(response.into_inner()),
         Err(status) if status.code() == Code::Unimplemented => Err(QueryError::Unsupported),
-        // A Meridian error has a useful message. A connection error has it in its root cause.
+        // A Meridian error has a useful message, but a connection error is explained only by its root cause.
         Err(status) => Err(failed(match ApiError::from_status(&status) {
             Some(error) => error.message,
             None => root_cause(&status),

@@ -32,7 +32,8 @@ pub async fn run_overview_sampler(admin: Admin) {
         if disk_period.replace(period) != Some(period) {
             sample_disk(&admin).await;
         }
-        // Retried on every tick, so that a starting node takes its first sample as soon as it is ready.
+        // A failed region sample is retried on every tick, so that a starting node takes its first as soon as it is
+        // ready.
         if region_period != Some(period) && sample_region(&admin, period * SAMPLE_INTERVAL_MS).await {
             region_period = Some(period);
         }

@@ -10,7 +10,7 @@ use tonic::{Request, Response, Status};
 use crate::admin::Admin;
 use crate::operate::overview::local_region::region_report;
 
-/// Serves status reports to the cluster's nodes. Rejects calls until the gateway is set.
+/// Serves this region's status report to the cluster's nodes. Rejects calls until `admin` is set during startup.
 #[derive(Clone)]
 pub struct OverviewServer {
     admin: Arc<OnceLock<Admin>>,
@@ -18,12 +18,11 @@ pub struct OverviewServer {
 }
 
 impl OverviewServer {
-    /// Creates a server for the nodes that pass `vetting`.
+    /// Creates a server that accepts only the nodes that pass `peer_validator`.
     pub fn new(admin: Arc<OnceLock<Admin>>, vetting: PeerValidator) -> Self {
         Self { admin, vetting }
     }
 
-    /// The tonic service.
     pub fn into_service(self) -> WorldServiceServer<Self> {
         WorldServiceServer::new(self)
     }

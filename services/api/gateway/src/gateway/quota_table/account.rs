@@ -14,12 +14,13 @@ use crate::gateway::budgets::Budgets;
 use meridian_transport::byte_budget::ByteBudget;
 use meridian_transport::connections::Connection;
 
-/// The readers under one egress quota together use at most 1/N of the node's budgets, however slow they are.
+/// All readers under one egress quota may together use at most the node's memory budget divided by this number, however
+/// slow they are.
 const READER_BUDGET_DIVISOR: u64 = 8;
 /// Interval at which a throttled caller checks whether its limit or the node's share has changed.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Sub-budgets of [`Budgets::delivery`] and [`Budgets::unpacked`].
+/// The shares of [`Budgets::delivery`] and [`Budgets::unpacked_batches`] that the readers under one quota may use.
 #[derive(Clone)]
 pub struct ReaderBudgets {
     pub delivery: Arc<ByteBudget>,
@@ -75,15 +76,15 @@ impl Account {
     }
 }
 
-/// The quotas that apply to a caller: its tenant's and its own. Usually there are none, and then the clock is never
-/// read.
+/// The quotas that apply to a caller: its tenant's and its principal's. Usually there are none, and then the checks do
+/// not read the clock.
 pub struct CallerQuotas {
     accounts: [Option<Arc<Account>>; 2],
     started_at: Instant,
 }
 
 impl CallerQuotas {
-    /// `started_at` is the time origin of the rate limiters.
+    /// Combines a caller's accounts. `started_at` is the instant from which the rate limiters measure time.
     pub fn new(accounts: [Option<Arc<Account>>; 2], started_at: Instant) -> Self {
         Self { accounts, started_at }
     }
@@ -187,7 +188,7 @@ pub struct Throttle {
 /// The result of polling a [`Throttle`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ThrottleStatus {
-    /// The caller may proceed.
+    /// The throttled caller may proceed.
     Ready,
     /// The limit has changed, so the caller must start a new wait.
     LimitChanged,

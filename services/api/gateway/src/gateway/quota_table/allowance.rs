@@ -28,7 +28,7 @@ const CONNECT_RETRY_AFTER: Duration = Duration::from_secs(1);
 #[derive(Default)]
 struct LimitUsage {
     connection_slots: Arc<ConnectionLimiter>,
-    /// This and the next two counters are reset at each refresh.
+    /// The amount charged to the rate limit. Like `limited_count` and `waited_micros`, it is reset at each refresh.
     consumed: AtomicU64,
     limited_count: AtomicU64,
     waited_micros: AtomicU64,
@@ -49,7 +49,7 @@ struct ObservedUsage {
 /// The region-wide status of a limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LimitStatus {
-    /// `None` if the usage is unknown.
+    /// The region's usage in the limit's unit, or `None` if it is unknown.
     pub used: Option<u64>,
     pub is_reached: bool,
 }
@@ -112,7 +112,7 @@ impl Allowance {
         self.usage.consumed.fetch_add(amount, Relaxed);
     }
 
-    /// Returns a mark for the total consumed so far.
+    /// Returns a snapshot of the total consumed so far, for use with [`Self::overage`].
     pub fn mark(&self) -> UsageMark {
         self.rate.mark()
     }
@@ -229,7 +229,7 @@ impl Allowance {
         RefreshResult { demand, limited_count, waited: Duration::from_micros(waited) }
     }
 
-    /// Recomputes this node's share of the rate, and returns the node's current debt.
+    /// Recomputes this node's share of the rate limit. Returns the node's debt: the usage not yet covered by refills.
     fn update_rate_share(&self, peers: &PeerDemands<'_>, now: Duration) -> f64 {
         let pace = self.pace.load();
         let owed = pace.debt(self.rate.mark(), now);

@@ -70,8 +70,8 @@ impl Subscription {
         Ok(())
     }
 
-    /// Returns whether partitions were added since the group's assignment, in which case a key's earlier events may be
-    /// with another member.
+    /// Returns whether partitions were added since the group's assignment. If so, another group member may have a key's
+    /// earlier events.
     fn is_assignment_stale(&self) -> bool {
         let assigned = self.assigned_stream_partitions;
         let row = || self.gateway.readable_stream(self.stream, self.is_deleted);
@@ -413,7 +413,7 @@ impl Subscription {
         self.enqueue(out, (encode_response(response), BytePermit::default())).await
     }
 
-    /// Queues a chunk of responses. A reader that consumes nothing for `slow_reader` is disconnected.
+    /// Queues a chunk of responses. A reader that consumes nothing for `slow_reader_timeout` is disconnected.
     async fn enqueue(
         &mut self,
         out: &ResponseStream<ResponseChunk>,

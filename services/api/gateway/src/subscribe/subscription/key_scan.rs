@@ -27,7 +27,7 @@ use meridian_transport::response_stream::ResponseStream;
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The key index and scan progress of a latest-by-key subscription.
+/// The index of event keys, and the scan progress, of a latest-by-key subscription.
 pub(super) struct KeyIndex {
     newest: Arc<Mutex<NewestByKey>>,
     /// For each lane, the events before the start cursor that are not indexed yet.
@@ -137,12 +137,12 @@ impl KeyScanner {
         Ok(unindexed)
     }
 
-    /// Returns the stream's extents once they cover `cursor`. Otherwise the reader could be sent an event older than
-    /// one that it has and this region lacks.
+    /// Returns the stream's extents once this region has every event before `cursor`. Otherwise the reader could be
+    /// sent an event older than one it already has.
     async fn extents_covering(&self, cursor: &Cursor) -> Result<Vec<Extent>, ApiError> {
         let mut started = Instant::now();
         loop {
-            // The subscription reports the stream's deletion next.
+            // The stream was deleted, which the subscription reports separately.
             let Some(row) = self.gateway.readable_stream(cursor.stream, false) else { return Ok(Vec::new()) };
             let shards = self.gateway.reads().shards_of_stream(&row);
             let extents = match self.gateway.reads().extents(row.id, shards, None).await {

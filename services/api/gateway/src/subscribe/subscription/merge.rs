@@ -21,7 +21,7 @@ use meridian_reads::lane_watch::LaneWatch;
 use meridian_reads::origin_ends_cache::{OriginEnds, SharedEnds};
 use meridian_transport::byte_budget::BytePermit;
 
-/// The lanes of a family share this many bytes per read while they wait for each other.
+/// Read size shared by a lane family (the lanes that may hold the same keys) while its lanes wait for each other.
 const FAMILY_READ_BYTES: usize = 256 * 1024;
 const MIN_READ_BYTES: usize = 4 * 1024;
 /// Maximum bytes buffered for one lane. Larger reads are discarded and read again.
@@ -50,7 +50,7 @@ impl MergeState {
     }
 }
 
-/// Bounds the HLC of the batches that lanes have still to deliver.
+/// Computes a lower bound for the HLC of each lane's undelivered batches.
 struct UnreadBounds {
     order: DeliveryOrder,
     /// The other regions that write to the stream. Empty if no partitions were ever added.
@@ -71,7 +71,8 @@ struct HeldBackBatches {
 }
 
 impl Subscription {
-    /// Adds new lanes to the merge, and retries those that are held back: a transaction may have been reported as stalled.
+    /// Adds new lanes to the merge. Also retries held-back lanes, because a transaction that blocks them may now be
+    /// reported as stalled.
     pub(super) fn update_merge(&mut self, row: &StreamRow, origins: &[Origin]) {
         let Some(merge) = &mut self.merge else { return };
         let (gateway, home) = (&self.gateway, self.gateway.host().local_origin().region);
@@ -112,7 +113,7 @@ impl Subscription {
         }
     }
 
-    /// Requests the origin's ends for a mirrored lane that is held back.
+    /// Asks the origin region for its end offsets, for a mirrored lane that is held back.
     fn request_origin_ends(&self, lane: Lane) {
         if let Some(merge) = &self.merge
             && let Some(MirrorEnds { shared, ends }) = merge.bounds.mirrors.get(&lane.origin)
@@ -130,7 +131,7 @@ impl Subscription {
         })
     }
 
-    /// Lowers the size of a read of which a part may be held back.
+    /// Reduces a read's byte limit if some of its batches may have to wait for other lanes.
     pub(super) fn merge_read_limit(&self, lane: Lane, limit: usize) -> usize {
         let Some(merge) = &self.merge else { return limit };
         let lanes = &merge.lanes;
@@ -170,7 +171,8 @@ impl Subscription {
     /// lost and the read must be discarded.
     pub(super) async fn hold_back(&mut self, lane: Lane, batches: &mut Vec<LaneBatch>, end: Offset) -> bool {
         let Some(partitions) = self.merge.as_ref().map(|merge| merge.lanes.partitions()) else { return true };
-        // Both checks follow the read, so that they cover everything that was stored before its batches.
+        // Check for new partitions and appends after the read, so that everything stored before its batches is
+        // covered.
         let row = self.gateway.readable_stream(self.stream, self.is_deleted);
         if let Some(row) = row.filter(|row| row.settings.partitions > partitions) {
             self.update_lanes(&row);
@@ -266,7 +268,7 @@ impl UnreadBounds {
                 self.order == DeliveryOrder::ByKey && !lanes.any(|other| other.origin == lane.origin)
             });
             let unmirrored = self.mirrors.get(&lane.origin).and_then(|mirror| {
-                // HLCs rise within a shard, so its other lanes' frames bound this lane too.
+                // HLCs increase within a shard, so the shard's next HLC is a lower bound for this lane too.
                 let in_shard = appends.next_hlc(plan.shard(lane)?);
                 let open_event = u64::from(plan.blocked_since(lane).is_some());
                 let next = plan.cursor().next(lane.origin, lane.partition).plus(open_event);

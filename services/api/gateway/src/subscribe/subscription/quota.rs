@@ -10,7 +10,8 @@ use crate::gateway::quota_table::account::{CallerQuotas, ThrottleStatus};
 use crate::gateway::quota_table::limit::LimitKind;
 use meridian_transport::byte_budget::ByteBudget;
 
-/// One read uses at most this fraction (1/n) of the per-second quota, so that the tenant's other readers get a share.
+/// One read uses at most the per-second egress quota divided by this number, so that the tenant's other readers get a
+/// share.
 const READS_PER_SECOND: u64 = 4;
 
 impl Subscription {

@@ -17,8 +17,8 @@ impl Subscription {
     pub(super) fn stalled_transactions(&self) -> Vec<v1::StalledTransaction> {
         let (gateway, tracker) = (&self.gateway, self.gateway.reads().overview_state());
         let stalled = self.plan.blocked().filter(|(lane, offset, hlc)| {
-            // Recent transactions may still complete through a relay. The origin's clock may be ahead, hence
-            // `abs_diff`.
+            // Ignore recent transactions, which may still complete through a relay. Use `abs_diff`, because the
+            // origin's clock may be ahead.
             let age_ms = gateway.clock().now().0.abs_diff(hlc.time().0);
             let is_unreachable = tracker.stalls.lock().is_unreachable(lane.origin.region, tracker.now());
             is_unreachable

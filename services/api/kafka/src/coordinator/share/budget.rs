@@ -18,7 +18,7 @@ impl MemoryBudget {
         Self { used, limit }
     }
 
-    /// Returns `None` if `bytes` would exceed the limit.
+    /// Reserves `bytes`. Returns `None` if that would exceed the limit.
     pub fn reserve(&self, bytes: usize) -> Option<Reservation> {
         let mut reservation = Reservation { budget: self.clone(), bytes: 0 };
         reservation.resize(bytes).then_some(reservation)

@@ -56,7 +56,7 @@ pub(crate) type GroupMembers = BTreeMap<Arc<str>, Member>;
 #[derive(Debug)]
 pub(crate) struct Members {
     budget: MemoryBudget,
-    /// Empty groups are removed.
+    /// The members of each share group. Empty groups are removed.
     groups: HashMap<GroupName, GroupMembers>,
     swept_at: Option<Instant>,
 }

@@ -24,7 +24,8 @@ use session::{ShareMemberId, ShareSession};
 pub(crate) struct ShareGroups<C: Caller> {
     pub budget: MemoryBudget,
     pub members: Mutex<Members>,
-    /// Stored per node, because some clients fetch on one connection and acknowledge on another.
+    /// Each member's share session. Sessions are per node, because some clients fetch on one connection and acknowledge
+    /// on another.
     sessions: Mutex<HashMap<ShareMemberId, Arc<ShareSession<C>>>>,
 }
 

@@ -86,7 +86,7 @@ pub(crate) struct SessionState {
 }
 
 impl SessionState {
-    /// Returns `None` if the memory budget is exhausted.
+    /// Creates an empty session. Returns `None` if the memory budget is exhausted.
     pub fn new(budget: &MemoryBudget) -> Option<Self> {
         let reservation = budget.reserve(SESSION_BYTES)?;
         Some(Self { epoch: 1, partitions: BTreeSet::new(), leases: BTreeMap::new(), reservation })

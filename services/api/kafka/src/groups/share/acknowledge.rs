@@ -27,7 +27,7 @@ use crate::topic::find;
 /// Session epochs that open and close a share session.
 pub(super) const INITIAL_EPOCH: i32 = 0;
 pub(super) const FINAL_EPOCH: i32 = -1;
-/// Kafka clients use ids of 22 or 36 bytes.
+/// Maximum length of a member id. Kafka clients use ids of 22 or 36 bytes.
 const MAX_MEMBER_ID_BYTES: usize = 255;
 
 /// Acknowledgement batches by partition.
@@ -85,7 +85,8 @@ pub(super) fn resume_session<C: Caller>(
     Ok(share_session)
 }
 
-/// Closes a session. Its events are available to other members by the time the client gets the response.
+/// Closes a share session and releases its leases, so that other members can get those events before the client has its
+/// response.
 pub(super) async fn close_session<C: Caller>(session: &Session<C>, share_session: &Arc<ShareSession<C>>) {
     session.groups().shares.close(share_session);
     share_session.release_all().await;
@@ -149,7 +150,8 @@ fn to_outcome(ack_type: AckType, duration: Duration) -> Outcome {
         AckType::Release => release("released by the Kafka client"),
         AckType::Reject => Outcome::Reject("rejected by the Kafka client".to_owned()),
         AckType::Renew => Outcome::ExtendMs(duration.as_millis() as u64),
-        // Every delivered offset has an event, so the client has not processed this one.
+        // A gap acknowledgement claims that the offset has no event. Every delivered offset has one, so release it for
+        // redelivery.
         AckType::Gap => release("the Kafka client did not find the event in the fetch response"),
     }
 }

@@ -29,7 +29,8 @@ use crate::session::Session;
 use crate::topic::find;
 use crate::{Caller, Direction};
 
-/// A disconnect is noticed only after the wait, and until then the client's events stay leased.
+/// Maximum time that a fetch waits for events. Kept short, because a disconnected client's events stay leased until the
+/// wait ends.
 const MAX_WAIT: Duration = Duration::from_secs(5);
 /// Wait per stream when a session reads several. Waiting on all of them at once would lease events that do not fit in
 /// the response, or that arrive after it.
@@ -72,7 +73,7 @@ async fn handle_fetch<C: Caller>(
                 "a request that opens a share session must not contain acknowledgements",
             ));
         }
-        // Without this check, any client that knows a member's id could replace that member's session.
+        // Check the consume permission, or any client that knows a member's id could replace that member's session.
         let topics = group_by_topic(acks.keys().map(|partition| (*partition, ()))).into_keys();
         let streams: Vec<_> =
             topics.filter_map(|id| Some(find::by_id(caller, id)?.stream().name.clone())).collect();
@@ -219,7 +220,7 @@ impl<C: Caller> ResponseBuilder<'_, C> {
             Ok(v1::ReceiveResponse { events, .. }) => Ok(events),
             // The queue was deleted during the wait. The next call recreates it.
             Err(error) if error.reason == Reason::GroupNotFound => Ok(Vec::new()),
-            // The response carries the throttle time.
+            // Return no events and no error, because the response reports the throttle time.
             Err(error) if error.reason == Reason::QuotaExceeded => Ok(Vec::new()),
             Err(error) => Err(error),
         }
@@ -266,7 +267,8 @@ impl<C: Caller> ResponseBuilder<'_, C> {
         for ((partition, epoch), records) in records {
             match encode_batches(records, epoch) {
                 Ok(batches) => encoded.push((partition, batches)),
-                // These deliveries count as attempts, so the events are eventually dead-lettered.
+                // Keep the leases of events that cannot be encoded, so that each delivery counts as an attempt and
+                // they are eventually dead-lettered.
                 Err(error) => {
                     self.set_error(partition, ShareError::new(ResponseError::CorruptMessage, error))
                 }

@@ -28,7 +28,8 @@ const LEAVE_EPOCH: i32 = -1;
 /// Bounds how long a member takes to discover new topics and partitions.
 const HEARTBEAT_INTERVAL_MS: i32 = 3_000;
 
-/// Whether a client may see a member. One whose topics are all hidden belongs to another team that uses the same group id.
+/// Whether the client may see this member. A member whose topics are all hidden belongs to another team that uses the
+/// same group id.
 fn is_visible<C: Caller>(caller: &C, member: &Member) -> bool {
     let topics = &member.profile.assignment;
     topics.is_empty() || topics.keys().any(|id| find::by_id(caller, *id).is_some())

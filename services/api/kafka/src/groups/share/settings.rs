@@ -49,7 +49,7 @@ pub(crate) async fn put_queue_settings<C: Caller>(
     Ok(())
 }
 
-/// Returns the group's preset in the catalog, if it has one.
+/// Returns the group's preset (the initial settings of its new queues) from the catalog, if it has one.
 ///
 /// # Errors
 /// The errors of `ListShareGroupSettings`.

@@ -35,11 +35,11 @@ pub struct Machine {
     pub boot: u64,
     /// The origin that the node's region writes as.
     pub local_origin: Origin,
-    /// Creates the placement for each new process.
+    /// Creates the shard placement policy each time the node starts.
     pub placement: fn(SoleReplica) -> Arc<dyn Placement>,
     /// Idle time after which the applied mark is written to the volume.
     pub mark_delay: Duration,
-    /// Idle time after which the writer adds an empty round, which proves that the last one was synced.
+    /// Idle time after which the writer appends an empty write round, as proof that the previous write was synced.
     pub writer_idle: Duration,
     /// Disk space that the volume keeps free.
     pub reserve_bytes: u64,
@@ -54,7 +54,7 @@ pub struct Process {
     thread: JoinHandle<()>,
     /// Becomes true when the disk has failed.
     pub failed: watch::Receiver<bool>,
-    /// Fatal errors other than a disk failure. They would have ended a real process.
+    /// Fatal errors other than a disk failure, collected here instead of exiting the process.
     fatal_errors: Arc<Mutex<Vec<String>>>,
 }
 
@@ -126,8 +126,8 @@ impl Machine {
         Some(Process { host: Arc::new(host), index, recovered, writer, thread, failed, fatal_errors })
     }
 
-    /// Shuts a process down cleanly: the writer adds an empty round, which proves that the last one was synced. The
-    /// index reverts to its last flush. The process's runtime must already be dropped.
+    /// Shuts a process down cleanly, so that the volume records that its last write was synced. The index reverts to
+    /// its last flush. The process's runtime must already be dropped.
     pub fn shut_down(&mut self, process: Process) {
         let Process { host, writer, thread, fatal_errors, index, .. } = process;
         drop((host, index));
@@ -190,7 +190,7 @@ pub fn local_shard(shard_no: u16) -> ShardId {
     ShardId { origin: LOCAL_ORIGIN, no: ShardNo(shard_no) }
 }
 
-/// Returns a publish from the partition's producer. Its content is derived from the partition and first sequence.
+/// Builds an idempotent publish request whose events are derived from `partition` and `sequence`.
 pub fn publish(partition: Partition, sequence: i32, events: u32, bytes: usize) -> Publish {
     let producer = Producer {
         id: ProducerId(i64::from(partition.0) + 100),

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Returns nodes 1 to 3 with an election of shard 0 just started.
+/// Returns a harness with nodes 1 to 3, in which an election for shard 0 has just started.
 fn started_election() -> Harness {
     let mut harness = Harness::with_shard(3, &[1, 2, 3]);
     harness.heartbeat_all();
@@ -89,7 +89,7 @@ fn mirror_elects_longest_damaged_log_after_all_respond() {
     }
 }
 
-/// Returns the first election of a shard of another origin, with heartbeats received from all nodes.
+/// Returns a harness in the first election of a mirrored shard, with heartbeats received from all nodes.
 fn started_mirror_election() -> Harness {
     let mut harness = started_election();
     let config = Config { home: Some(Origin::first(RegionId(2))), ..Config::default() };

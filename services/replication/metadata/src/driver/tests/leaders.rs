@@ -198,8 +198,8 @@ fn leader_with_full_disk_steps_down() {
     assert_eq!(harness.epochs_begun(), 1);
 }
 
-/// A completely full disk cannot record a promise, so the election would not finish and the shard would lose its
-/// leader.
+/// The leader must not step down, because a completely full disk cannot record an election promise and the shard would
+/// stay leaderless.
 #[test]
 fn full_leader_stays_unless_majority_has_space() {
     for (full, live) in [(vec![2], vec![1, 2, 3, 4]), (vec![], vec![1, 2, 4])] {

@@ -60,11 +60,11 @@ pub(super) struct Harness {
     pub fence_requests: Vec<(NodeId, ShardId, LeaderEpoch)>,
     pub announcements: Vec<(NodeId, Election)>,
     pub full_nodes: Vec<u32>,
-    /// `settled`, `durable` and `caught_up` are the values that leaders report in their heartbeats.
+    /// Whether leaders report, in their heartbeats, that they have committed a frame in their epoch.
     pub settled: bool,
     pub durable: u64,
     pub caught_up: Option<u32>,
-    /// Nodes whose heartbeats do not show that they lead.
+    /// Nodes whose heartbeats omit the shards that they were elected to lead.
     pub non_leading_nodes: Vec<u32>,
     pub boots: std::collections::BTreeMap<u32, u64>,
 }
@@ -88,7 +88,7 @@ impl Harness {
         }
     }
 
-    /// Creates a harness with a row for shard 0.
+    /// Creates a harness in which shard 0 exists but has no leader.
     pub fn with_shard(nodes: u32, members: &[u32]) -> Self {
         let mut harness = Self::new(nodes);
         harness.apply(ChangeMembers::CreateShard { shard: shard(0), members: ids(members) });
@@ -170,7 +170,7 @@ impl Harness {
         }
     }
 
-    /// Advances time by `ms`, with a tick every 10 ms and heartbeats from `live_nodes` every 100 ms.
+    /// Advances time by `duration_ms`, with a tick every 10 ms and heartbeats from `live_nodes` every 100 ms.
     pub fn run(&mut self, ms: u64, live_nodes: &[u32]) {
         for _ in 0..ms / 10 {
             self.now += 10;

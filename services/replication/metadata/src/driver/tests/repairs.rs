@@ -95,12 +95,12 @@ fn initial_set_of_past_shard_includes_holders() {
         set.sort_unstable();
         Some(set)
     };
-    // A holder is chosen even if its disk is full.
+    // A node that stores part of the past shard is chosen even if its disk is full.
     let mut harness = restored_region(&[(low_ranked[0], 9), (low_ranked[1], 7)]);
     harness.full_nodes = vec![low_ranked[0]];
     harness.run(1_000, &[1, 2, 3, 4, 5, 6]);
     assert_eq!(initial_sets(&harness)[0], sorted_set(&[low_ranked[0], low_ranked[1], top_ranked]));
-    // There are more holders than replicas.
+    // More nodes store part of the past shard than the replica set has room for.
     let mut harness =
         restored_region(&[(low_ranked[0], 9), (low_ranked[1], 7), (top_ranked, 1), (low_ranked[2], 8)]);
     harness.run(1_000, &[1, 2, 3, 4, 5, 6]);
@@ -178,8 +178,8 @@ fn replaces_dead_member_after_grace() {
     assert_eq!(harness.epochs_begun(), 0, "each change has begun its own epoch");
 }
 
-/// The current shard's leader looks up producers in its local replica of the past shard. An unreachable member is kept,
-/// because it may have the only copy.
+/// A past incarnation's shard moves to the current shard's nodes, because their leader looks up producers in it
+/// locally. An unreachable member is kept, because it may have the only copy.
 #[test]
 fn past_shard_follows_current_shard() {
     for unreachable in [None, Some(1)] {
@@ -261,7 +261,7 @@ fn past_shard_removes_draining_member_first() {
     let mut harness = past_shard_harness(4, &[2, 3, 4]);
     harness.settle(&[1, 2, 3, 4]);
     assert_eq!(harness.row().members, ids(&[1, 2, 3, 4]));
-    // The current shard has left node 4.
+    // Remove node 4 from the current shard's replica set.
     let home = Origin { incarnation: meridian_types::Incarnation(2), ..shard(0).origin };
     let current = ShardId { origin: home, ..shard(0) };
     let (version, members) = (harness.state.shard(current).unwrap().version, ids(&[2, 3]));

@@ -7,7 +7,7 @@ use rand::RngExt as _;
 use super::sim_cluster::SimCluster;
 use super::*;
 
-/// A log holds the epoch of each frame. Epoch and position together identify a frame.
+/// A simulated log, which stores only the epoch of each frame. Epoch and position together identify a frame.
 pub(super) type Log = Vec<u32>;
 
 #[derive(Clone, Debug, Default)]
@@ -23,7 +23,8 @@ pub(super) struct Replica {
     /// The leader's epoch, and the length of its log that this follower has matched.
     pub matched: (u32, usize),
     pub committed: usize,
-    /// The log before damage cut off its end. If set, the replica does not know what follows its log.
+    /// The full log before simulated damage truncated it. While this is set, the replica reports that it may have lost
+    /// frames.
     pub undamaged_log: Option<Log>,
 }
 

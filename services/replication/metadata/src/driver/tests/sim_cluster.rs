@@ -121,7 +121,7 @@ impl SimCluster {
         self.drivers.retain(|_, leadership| leadership.node != id);
     }
 
-    /// Restarts a crashed node. With `damage_logs`, it loses the end of its logs and knows that it did.
+    /// Restarts a crashed node. With `damage_logs`, the node's logs are truncated at random and marked as damaged.
     pub fn restart(&mut self, id: NodeId, damage_logs: bool) {
         let node = self.nodes.get_mut(&id).unwrap();
         if !node.up {
@@ -259,7 +259,7 @@ impl SimCluster {
         assert_eq!(first, (node, boot), "two elected for {shard} in epoch {epoch}");
         self.elections += 1;
         if self.nodes[&node].boot != boot.0 {
-            return; // The elected process has exited, and its successor's log was not fenced.
+            return; // Skip the log check, because the elected node has restarted since it was fenced.
         }
         let log =
             self.nodes[&node].replicas.get(&shard).map(|replica| replica.log.clone()).unwrap_or_default();

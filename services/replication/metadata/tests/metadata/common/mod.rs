@@ -23,7 +23,7 @@ use tonic::transport::{Channel, Endpoint, Server};
 use uuid::Uuid;
 
 pub const CLUSTER: ClusterUuid = ClusterUuid(Uuid::from_u128(0xC1));
-/// Generous, so that tests pass on a loaded machine.
+/// Timeout for any wait in a test. It is generous so that tests pass on a loaded machine.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns a valid header for a message from node 2 to node 1.
@@ -144,7 +144,7 @@ pub struct Node {
 
 struct Running {
     group: CatalogGroup,
-    /// Shut down with the node, so that connections close as if the process had died.
+    /// The gRPC server's runtime. It is shut down with the node, so that connections close as if the process had died.
     server: Runtime,
 }
 

@@ -23,7 +23,7 @@ const OUT_OF_SERVICE: [Reason; 4] =
 pub(super) struct RegionHealth {
     /// When the region last processed a batch, or an event was queued while none was pending.
     last_served: Instant,
-    /// Whether the region has since reported that it cannot process batches.
+    /// Whether the region has reported, after `last_served_at`, that it cannot process batches.
     is_out_of_service: bool,
 }
 
@@ -49,13 +49,13 @@ impl RegionHealth {
 }
 
 impl<W: Waiters> Core<W> {
-    /// Returns since when the region has processed nothing, if events are pending.
+    /// Returns when the current region last processed a batch, or `None` if no events are pending.
     pub(crate) fn unserved_since(&self) -> Option<Instant> {
         (self.pending > 0 && self.fatal_error.is_none()).then_some(self.region_health.last_served)
     }
 
-    /// Whether the region reports that it cannot process batches. One that is merely quiet may be waiting for other
-    /// regions to store an event.
+    /// Whether the region has reported that it cannot process batches. Silence does not count, because the region may
+    /// be waiting for other regions to store an event.
     pub(crate) fn is_out_of_service(&self) -> bool {
         self.region_health.is_out_of_service
     }
@@ -65,13 +65,14 @@ impl<W: Waiters> Core<W> {
         self.region_health = RegionHealth::since(now);
     }
 
-    /// Continues in another region, without connections. With `allow_duplicates`, batches that may be stored in the old
-    /// region are resent too.
+    /// Drops all connections and prepares to publish to another region. With `allow_duplicates`, batches that the old
+    /// region may have stored are resent too.
     pub(crate) fn switch_region(&mut self, now: Instant, allow_duplicates: bool) {
         self.connections.clear();
         self.attempts.clear();
         self.partitions.iter_mut().for_each(Partition::on_disconnected);
-        // Finish any pending switch to a recreated stream, whose awaited responses will never come.
+        // Finish any pending switch to a recreated stream now, because the responses that it waits for will never
+        // come.
         self.rebatch(now);
         if self.fatal_error.is_some() {
             return;

@@ -15,7 +15,7 @@ use super::super::partition::{DroppedBatch, Partition, stored_after_attempts};
 use super::super::receipt::Waiters;
 use super::Core;
 
-/// The new stream that has taken over the name.
+/// A stream that was created under the name of the publisher's deleted stream.
 #[derive(Debug)]
 pub(super) struct RecreatedStream {
     pub(super) partitions: u32,
@@ -40,7 +40,7 @@ impl<W: Waiters> Core<W> {
         }
     }
 
-    /// Handles a node's report that the name belongs to a different stream.
+    /// Handles a node's report that the stream was deleted and recreated under the same name.
     pub(super) fn on_recreated(&mut self, now: Instant, index: usize, error: ApiError) {
         let metadata_number = |key: &str| error.metadata.get(key).and_then(|text| text.parse::<u64>().ok());
         let partitions = metadata_number("partitions").and_then(|count| u32::try_from(count).ok());
@@ -56,7 +56,7 @@ impl<W: Waiters> Core<W> {
         if id > self.settings.stream_id.0 {
             self.switch_stream(now, StreamId(id), RecreatedStream { partitions, error });
         } else if !self.partitions[index].is_stream_gone() {
-            // The node lags and reports an older stream.
+            // Retry, because the node's catalog is out of date and names an older stream.
             self.schedule_retry(now, index, error.retry_after, error.to_string());
         }
     }
@@ -69,7 +69,7 @@ impl<W: Waiters> Core<W> {
         self.add_partitions(now, recreated.partitions);
         self.partitions.iter_mut().for_each(Partition::mark_stream_gone);
         self.recreated = Some(recreated);
-        // The new stream's shards may have other leaders.
+        // Wake the background tasks, because the new stream's shards may have other leaders.
         self.needs_wake = true;
     }
 
@@ -104,7 +104,7 @@ impl<W: Waiters> Core<W> {
         }
     }
 
-    /// Fails an event whose partition the new stream lacks.
+    /// Fails an event whose partition does not exist in the recreated stream.
     pub(super) fn fail_event(&mut self, waiter: W::Entry, recreated: Option<&RecreatedStream>) -> W::Ticket {
         let mut waiters = W::default();
         let ticket = waiters.add(waiter);

@@ -39,7 +39,7 @@ impl<W: Waiters> Core<W> {
         self.add_partitions(now, count);
         self.partitions.iter_mut().for_each(Partition::start_draining);
         self.is_repartitioning = true;
-        // The new partitions need target nodes.
+        // Wake the background tasks, so that they assign a node to each new partition.
         self.needs_wake = true;
         self.rebatch(now);
     }
@@ -105,7 +105,8 @@ impl<W: Waiters> Core<W> {
 /// Returns the partition count that a response reports, or 0 if it reports none.
 pub(super) fn reported_partitions(response: &PublishBatchesResponse) -> u32 {
     let from_error = match &response.result {
-        // The partition's leader may know of more partitions than the responding node.
+        // Also read the count in the error, because the partition's leader may know of more partitions than the
+        // responding node.
         Some(BatchOutcome::Error(error)) if error.reason == Reason::PartitionsChanged.as_str() => {
             error.metadata.get("partitions").and_then(|count| count.parse().ok())
         }

@@ -116,7 +116,7 @@ impl History {
         }
     }
 
-    /// Checks the invariants of a work queue. `next_of_key` maps each event to the next one with the same key.
+    /// Checks the invariants of a work queue. `next_with_same_key` maps each event to the next event with the same key.
     pub fn check_queue(&self, scenario: &Scenario, next_of_key: &BTreeMap<u64, u64>) {
         let entries = self.entries.lock();
         let mut killed = BTreeSet::new();

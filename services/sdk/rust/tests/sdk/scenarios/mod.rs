@@ -68,7 +68,7 @@ struct ScenarioRunner {
     history: Arc<History>,
     members: BTreeMap<String, Member>,
     published: u64,
-    /// The number of the latest event with each key. `next_of_key` maps each event to the next one with the same key.
+    /// The number of the latest published event with each key.
     last_of_key: BTreeMap<u64, u64>,
     next_of_key: BTreeMap<u64, u64>,
 }

@@ -78,7 +78,7 @@ pub struct Control {
     pub placement: Placement,
     /// The number of batches that were already stored when they arrived.
     pub duplicates: u64,
-    /// The number of batches that a mute or silent node did not answer.
+    /// The number of batches that got no response, because the request was dropped or the node is unresponsive.
     pub unanswered: u64,
     /// The number of subscriptions that were started.
     pub subscriptions: usize,

@@ -59,7 +59,8 @@ impl Node {
         let (stream, settings) =
             self.stream(request.stream.clone()).await.unwrap_or((StreamId(0), Default::default()));
         self.route(stream, Partition(request.partition))?;
-        // The bus has one region, and would reject a request for more.
+        // Remove the durability requirement from the request, because the fake bus has one region and would reject
+        // more.
         let regions = request.durability.take().map_or(0, |durability| durability.regions);
         let mut published = self.bus.publish(&request)?;
         self.control.lock().duplicates += u64::from(published.duplicate);

@@ -58,8 +58,8 @@ impl Drop for CutProxy {
     }
 }
 
-/// Forwards both directions until either side closes or `budget` bytes are used. Returns `true` if the connection was
-/// cut.
+/// Forwards both directions until either side closes or `remaining_bytes` are used. Returns `true` if the connection
+/// was cut.
 async fn forward(mut client: TcpStream, mut server: TcpStream, mut budget: usize) -> bool {
     let (mut request_buffer, mut response_buffer) = (vec![0; 16 * 1024], vec![0; 16 * 1024]);
     loop {

@@ -186,7 +186,7 @@ impl FakeServer {
         }
     }
 
-    /// On the same port, with the same bus.
+    /// Restarts the server on the same port, with the same bus.
     pub fn restart(&mut self) {
         self.kill();
         let deadline = Instant::now() + REBIND_TIMEOUT;
